@@ -10,10 +10,14 @@ use super::stats::get;
 use super::tests::{LIMIT, bounded, event, keys, names, projection, reachable, settings, stream};
 use super::*;
 
-async fn order(redis: &TestRedis, words: &str) -> redis::Value {
+async fn ask(redis: &TestRedis, words: &str) -> redis::RedisResult<redis::Value> {
     let mut command = redis::Cmd::new();
     words.split(' ').for_each(|word| _ = command.arg(word));
-    command.query_async(&mut redis.connection().await).await.unwrap_or_else(|error| panic!("{words}: {error}"))
+    command.query_async(&mut redis::Client::open(redis.url())?.get_multiplexed_async_connection().await?).await
+}
+
+async fn order(redis: &TestRedis, words: &str) -> redis::Value {
+    ask(redis, words).await.unwrap_or_else(|error| panic!("{words}: {error}"))
 }
 
 #[tokio::test]
@@ -62,9 +66,10 @@ async fn behind_a_sentinel_the_registry_goes_with_whichever_server_is_the_primar
     bounded("the second server has what the node writes now", async || {
         updated += 1;
         registry.project(projection("a", updated, vec![], vec![]));
-        let is_primary = format!("{:?}", order(&second, "ROLE").await).contains("master");
+        // A Sentinel disconnects all clients of the server that it promotes: this test's, too.
+        let is_primary = format!("{:?}", ask(&second, "ROLE").await).contains("master");
         registry.flush(LIMIT).await;
-        let record = format!("{:?}", order(&second, &format!("HGET {} a", keys().nodes())).await);
+        let record = format!("{:?}", ask(&second, &format!("HGET {} a", keys().nodes())).await);
         is_primary && record.contains(&format!("\\\"updated\\\":{updated}"))
     })
     .await;
