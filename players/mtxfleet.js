@@ -31,10 +31,10 @@
   const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
   const nodeIn = (address) => new URL(address).searchParams.get('mtxfleet');
 
-  /** A stream's address, with a name by which the fleet counts a player once while it has two sessions. */
+  /** A stream's address, with who asks and for which of his sessions: the fleet counts a player once while it has two. */
   const addressed = (address, { player }) => {
     const url = new URL(address, location.href);
-    url.search += `${url.search ? '&' : '?'}player=${player}`;
+    url.search += `${url.search ? '&' : '?'}player=${player.name}.${(player.sessions += 1)}`;
     return url;
   };
 
@@ -261,7 +261,7 @@
     constructor(box, options) {
       super();
       this.box = box;
-      this.options = { ...options, player: Math.random().toString(36).slice(2) };
+      this.options = { ...options, player: { name: Math.random().toString(36).slice(2), sessions: 0 } };
       this.template = box.querySelector('video') ?? document.createElement('video');
       this.template.remove();
       box.style.display = 'grid';

@@ -354,8 +354,8 @@ test('a player asks once for STUN and TURN servers, and not at all if its page n
     page.run(ms);
     await settled();
   }
-  const named_so = `${whep}?player=i`;
-  assert.deepEqual(asked, [`OPTIONS ${named_so}`, `POST ${named_so}`, 'DELETE https://live.example/session', `POST ${named_so}`]);
+  const named_so = `${whep}?player=i.1`;
+  assert.deepEqual(asked, [`OPTIONS ${named_so}`, `POST ${named_so}`, 'DELETE https://live.example/session', `POST ${whep}?player=i.2`]);
   const named = (username) => [{ urls: 'stun:a.example' }, { urls: 'turn:a.example', username, credential: '"x, y"' }];
   assert.equal(JSON.stringify(peers), JSON.stringify([named('1'), named('2')]));
 
@@ -386,7 +386,7 @@ test("the page that the balancer shows at a stream's address plays it, or says w
   };
 
   const { page, window } = await show(scripts[0]);
-  assert.equal(page.sessions[0].url, `${origin}/cam1/index.m3u8${search}&player=i`);
+  assert.equal(page.sessions[0].url, `${origin}/cam1/index.m3u8${search}&player=i.1`);
   page.sessions[0].error('error', { details: 'gone', response: { code: 404 } });
   page.run(50);
   assert.equal(message.textContent, 'HLS: gone 404');
@@ -394,5 +394,5 @@ test("the page that the balancer shows at a stream's address plays it, or says w
   assert.deepEqual([message.textContent, window.player.video.muted], ['', false]);
 
   const { asked } = await show(scripts[1]);
-  assert.equal(asked[0], `OPTIONS ${origin}/cam1/whep${search}&player=i`);
+  assert.equal(asked[0], `OPTIONS ${origin}/cam1/whep${search}&player=i.1`);
 });

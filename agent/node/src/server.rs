@@ -4,17 +4,18 @@
 
 pub mod claims;
 mod own_file;
+mod players;
 pub mod readers;
 pub mod sample;
 mod streams;
 pub mod traffic;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mtxfleet_drain::{ObservedCamera, Pull};
 use mtxfleet_leader::Fleet;
-use mtxfleet_wire::{Bitrate, CameraSource, Mono, Role, ServerHealth, StreamName, StreamReport};
+use mtxfleet_wire::{Bitrate, CameraSource, Liveness, Mono, Role, ServerHealth, StreamName, StreamReport};
 
 use super::Settings;
 use claims::Claims;
@@ -41,17 +42,18 @@ pub struct Server {
     /// What does not go with a fleet in its configuration.
     pub notes: Vec<String>,
     own_file: Arc<OwnFile>,
-    sessions: BTreeSet<String>,
+    /// When each was first seen.
+    sessions: BTreeMap<String, Mono>,
     claims: Claims,
 }
 
 /// What it has to carry, counted once a look: this node's record is made anew at every event.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 pub struct Carried {
     /// Streams owned that are ready.
     pub cameras: u32,
     pub workers: u32,
-    pub viewers: u32,
+    pub players: players::Counted,
     /// Bits per second that come in; on an ingestion node without the share of cameras that another has by now.
     pub inbound: Option<Bitrate>,
 }
@@ -87,12 +89,13 @@ impl Server {
         if *self.streams != streams[..] {
             self.streams = streams.into();
         }
-        self.carried = self.count(settings.facts.role, sample.at);
-        let sessions: BTreeSet<String> = self.readers.protocols.keys().cloned().collect();
-        if sessions.difference(&self.sessions).next().is_some() {
+        let before = std::mem::take(&mut self.sessions);
+        let began = |session: &String| (session.clone(), before.get(session).copied().unwrap_or(sample.at));
+        self.sessions = self.readers.protocols.keys().map(began).collect();
+        if self.sessions.keys().any(|session| !before.contains_key(session)) {
             self.last_new_session = Some(sample.at);
         }
-        self.sessions = sessions;
+        self.carried = self.count(settings.facts.role, sample.at, fleet);
         if self.own_file != sample.own_file {
             self.notes = own_file::notes(settings, &sample.own_file);
             self.notes.iter().for_each(|note| tracing::warn!(note, "MediaMTX's own configuration"));
@@ -123,12 +126,17 @@ impl Server {
         self.carried = Carried::default();
     }
 
-    fn count(&self, role: Role, at: Mono) -> Carried {
+    fn count(&self, role: Role, at: Mono, fleet: &Fleet) -> Carried {
+        let played_to = self.readers.viewers.iter().map(|viewer| &viewer.session);
+        let played_to = played_to.filter(|session| self.traffic.counts(session, at));
+        let sessions = played_to.map(|session| (self.readers.players.get(session).copied(), self.sessions[session]));
+        let others = fleet.others().filter(|member| member.liveness == Liveness::Alive);
+        let elsewhere = others.flat_map(|member| &member.peer.load).flat_map(|load| load.arrived.iter().copied());
         let ours = |stream: &&StreamReport| stream.owned && stream.ready;
         Carried {
             cameras: self.streams.iter().filter(ours).count() as u32,
             workers: self.readers.workers(),
-            viewers: self.readers.viewers_counted(|session| self.traffic.counts(session, at)),
+            players: players::count(at, sessions, elsewhere),
             inbound: self.inbound(role),
         }
     }

@@ -149,6 +149,10 @@ pub struct LoadReport {
     /// AI workers reading here, each counted once however many legs it has here.
     pub workers: Option<u32>,
     pub viewers: Option<u32>,
+    /// Players that have just opened their next session here, and count no more where they were: a hash of each one's name, and the
+    /// number of that session.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub arrived: Vec<(u32, u32)>,
     /// Of cameras that move, no more than `cameras` counts: their next owner has them in its own figures.
     pub inbound: Option<Bitrate>,
     pub outbound: Option<Bitrate>,
@@ -327,6 +331,7 @@ impl LoadReport {
             cameras: None,
             workers: None,
             viewers: None,
+            arrived: Vec::new(),
             inbound: None,
             outbound: None,
             discarded_packets: 0,

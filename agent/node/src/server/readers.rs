@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mtxfleet_drain::{ObservedLeg, Reader};
 use mtxfleet_wire::{Bitrate, LegId, NodeId, StreamName, WorkerId};
 
+use super::players::Player;
 use super::sample::{Protocol, ServerSample, SessionSample, SessionState};
 use crate::effect::Effect;
 use crate::inventory::path_name;
@@ -25,7 +26,7 @@ pub struct Readers {
     pub anonymous: Vec<Reader>,
     pub viewers: Vec<Reader>,
     /// By session, the player that opened it, where that says so: it has two for a moment when its pictures stop, or its node leaves.
-    pub players: BTreeMap<String, String>,
+    pub players: BTreeMap<String, Player>,
     /// Cameras that publish here.
     pub publishers: Vec<Reader>,
     /// Distribution nodes that pull from here.
@@ -76,8 +77,7 @@ impl Readers {
                 }),
                 Kind::AnonymousWorker => readers.anonymous.push(reader(session)),
                 Kind::Viewer => {
-                    let player = session.query.split('&').find_map(|pair| pair.strip_prefix("player="));
-                    readers.players.extend(player.map(|player| (session.id.clone(), player.to_owned())));
+                    readers.players.extend(Player::of(&session.query).map(|player| (session.id.clone(), player)));
                     readers.viewers.push(reader(session));
                 }
             }
@@ -94,15 +94,6 @@ impl Readers {
         let publisher = self.publishers.iter().find(|publisher| publisher.session == session);
         let publishes = publisher.and_then(|publisher| path_name(&publisher.stream).ok());
         Some(Effect::Disconnect { protocol, session, publishes })
-    }
-
-    /// Players, each counted once, of those whose sessions `counts` says to count.
-    #[must_use]
-    pub fn viewers_counted(&self, counts: impl Fn(&str) -> bool) -> u32 {
-        let sessions = self.viewers.iter().map(|viewer| &viewer.session).filter(|session| counts(session));
-        let players: std::collections::BTreeSet<_> =
-            sessions.map(|session| self.players.get(session).unwrap_or(session)).collect();
-        players.len() as u32
     }
 
     /// Workers, each counted once: one that moves has two legs for a moment, and a handover is no growth.
@@ -197,14 +188,6 @@ mod tests {
             AnonymousRtsp::Worker,
         );
         assert_eq!((seen.workers(), seen.legs.len(), seen.anonymous.len(), seen.viewers.len()), (2, 2, 1, 1));
-    }
-
-    #[test]
-    fn a_player_with_two_sessions_counts_once() {
-        let sessions = [("1", "player=a"), ("2", "jwt=x&player=a"), ("3", "player=b"), ("4", ""), ("5", "")];
-        let seen = readers(sessions.map(|(id, query)| session(id, Protocol::Hls, query)).into(), AnonymousRtsp::Worker);
-        assert_eq!((seen.viewers.len(), seen.viewers_counted(|_| true)), (5, 4));
-        assert_eq!(seen.viewers_counted(|session| session != "4"), 3);
     }
 
     #[test]

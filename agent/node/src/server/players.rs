@@ -1,0 +1,101 @@
+//! Counts a player once in the whole fleet. One whose pictures stop, or whose node leaves, opens its next session before it ends the last,
+//! often at another node. Its URL says `player=NAME.NUMBER`; the node with the newer session tells the others, which count it no more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mtxfleet_wire::{Mono, fnv1a};
+
+/// By then the node of the session before has heard of this one, and has told that it counts one less.
+const HEARD_AFTER: Duration = Duration::from_secs(2);
+/// A player ends its last session by then: it waits 40 s for pictures of the next one at most.
+const TOLD_FOR: Duration = Duration::from_secs(45);
+/// What gossip carries of them.
+const MOST_TOLD: usize = 200;
+
+/// What a session's URL says of who opened it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Player {
+    /// A hash of it.
+    name: u32,
+    /// Of this session among the player's, from 1.
+    number: u32,
+}
+
+impl Player {
+    #[must_use]
+    pub fn of(query: &str) -> Option<Self> {
+        let said = query.split('&').find_map(|pair| pair.strip_prefix("player="))?;
+        let (name, number) = said.split_once('.').unwrap_or((said, ""));
+        Some(Self { name: fnv1a(name.as_bytes()) as u32, number: number.parse().unwrap_or(1) })
+    }
+}
+
+/// Those who are played to at one node.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Counted {
+    pub viewers: u32,
+    /// As [`mtxfleet_wire::LoadReport::arrived`].
+    pub arrived: Vec<(u32, u32)>,
+}
+
+/// `sessions`: the player of each viewer's, if it says so, and when it began. `elsewhere`: who has arrived at other nodes.
+pub fn count(
+    now: Mono,
+    sessions: impl Iterator<Item = (Option<Player>, Mono)>,
+    elsewhere: impl Iterator<Item = (u32, u32)>,
+) -> Counted {
+    let elsewhere: BTreeSet<(u32, u32)> = elsewhere.collect();
+    let (mut nameless, mut named, mut arrived) = (0, BTreeSet::new(), BTreeMap::new());
+    for (player, began) in sessions {
+        let Some(Player { name, number }) = player else {
+            nameless += 1;
+            continue;
+        };
+        let is_within = |time| number > 1 && now.since(began) < time;
+        if is_within(TOLD_FOR) && arrived.len() < MOST_TOLD {
+            let newest = arrived.entry(name).or_insert(number);
+            *newest = number.max(*newest);
+        }
+        let has_moved_on = elsewhere.range((name, number)..=(name, u32::MAX)).any(|(_, there)| *there > number);
+        if !has_moved_on && !is_within(HEARD_AFTER) {
+            named.insert(name);
+        }
+    }
+    Counted { viewers: nameless + named.len() as u32, arrived: arrived.into_iter().collect() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counted(now: u64, sessions: &[(&str, u64)], other: &Counted) -> Counted {
+        let at = |seconds| Mono(Duration::from_secs(seconds));
+        let sessions = sessions.iter().map(|(query, began)| (Player::of(query), at(*began)));
+        count(at(now), sessions, other.arrived.iter().copied())
+    }
+
+    #[test]
+    fn a_player_with_two_sessions_at_one_node_counts_once() {
+        let sessions = [("player=a.1", 0), ("jwt=x&player=a.2", 0), ("player=b", 0), ("", 0), ("", 0)];
+        assert_eq!(counted(10, &sessions, &Counted::default()).viewers, 4);
+    }
+
+    #[test]
+    fn a_player_with_sessions_at_two_nodes_is_never_counted_at_both() {
+        let (mut old, mut new) = (Counted::default(), Counted::default());
+        let mut sums = Vec::new();
+        for now in 10..16 {
+            // Each hears the other a second late. After four seconds the player gives the new session up.
+            let sessions = if now < 14 { &[("player=a.3", 10)][..] } else { &[] };
+            (old, new) = (counted(now, &[("player=a.2", 0)], &new), counted(now, sessions, &old));
+            sums.push((old.viewers, new.viewers));
+        }
+        assert_eq!(sums, [(1, 0), (0, 0), (0, 1), (0, 1), (0, 0), (1, 0)]);
+    }
+
+    #[test]
+    fn gossip_carries_nothing_of_players_who_stay() {
+        assert_eq!(counted(60, &[("player=a.1", 59), ("player=b.7", 0)], &Counted::default()).arrived, []);
+    }
+}
