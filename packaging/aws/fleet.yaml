@@ -19,7 +19,7 @@ Parameters:
     Description: Viewers and AI workers at a time, at most.
   CameraNetwork:
     Type: String
-    Description: From where cameras publish, such as 198.51.100.0/24. Whoever is there may, until [access] says who.
+    Description: From where cameras publish, such as 198.51.100.0/24. Each needs a login, too (`mtxfleet user add`).
     AllowedPattern: ([0-9]{1,3}\.){3}[0-9]{1,3}/[0-9]{1,2}
   ViewerNetwork:
     Type: String
@@ -88,11 +88,16 @@ Parameters:
     Type: Number
     Default: 1
     Description: Distribution machines that are stopped and ready, so that one more serves within seconds. None with spot machines.
+  CameraBalancers:
+    Type: String
+    Default: "yes"
+    AllowedValues: ["no", "yes"]
+    Description: A machine for each 100 cameras and one or more to spare, which keep cameras connected while ingestion nodes come and go.
   ReaderBalancers:
     Type: String
     Default: "no"
     AllowedValues: ["no", "yes"]
-    Description: Two machines more, which send all readers of a stream to one node, and serve HLS and WebRTC.
+    Description: Two machines more, which keep RTSP viewers connected while nodes come and go, and serve HLS and WebRTC.
   RedisType:
     Type: String
     Default: cache.t4g.small
@@ -112,13 +117,14 @@ Rules:
 Mappings:
   # 50 cameras and 100 readers a node, and a quarter of the nodes more. A group has one more than that, so that a machine can be
   # replaced before it goes.
-  # Where each zone has a node, cameras stay in the zone that they come to.
+  # Where each zone has a node, cameras stay in the zone that they come to. Balancers have 100 cameras each when one is gone, and from
+  # six on they are the same number in each of two or three zones.
   Ingestion:
-    "100": { Max: 4, Most: 5, Min: 1, CrossZone: "true" }
-    "200": { Max: 7, Most: 8, Min: 1, CrossZone: "true" }
-    "500": { Max: 15, Most: 16, Min: 3, CrossZone: "false" }
-    "1000": { Max: 30, Most: 31, Min: 6, CrossZone: "false" }
-    "2000": { Max: 60, Most: 61, Min: 12, CrossZone: "false" }
+    "100": { Max: 4, Most: 5, Min: 1, Balancers: 2, CrossZone: "true" }
+    "200": { Max: 7, Most: 8, Min: 1, Balancers: 3, CrossZone: "true" }
+    "500": { Max: 15, Most: 16, Min: 3, Balancers: 6, CrossZone: "false" }
+    "1000": { Max: 30, Most: 31, Min: 6, Balancers: 12, CrossZone: "false" }
+    "2000": { Max: 60, Most: 61, Min: 12, Balancers: 24, CrossZone: "false" }
   Distribution:
     "500": { Max: 8, Most: 9 }
     "1000": { Max: 14, Most: 15 }
@@ -140,6 +146,8 @@ Conditions:
   HasSpot: !Not [!Equals [!Ref OnDemand, -1]]
   HasWarmPool: !Not [!Condition HasSpot]
   HasReaderBalancers: !Equals [!Ref ReaderBalancers, "yes"]
+  HasCameraBalancers: !Equals [!Ref CameraBalancers, "yes"]
+  HasBalancers: !Or [!Condition HasReaderBalancers, !Condition HasCameraBalancers]
 
 Resources:
   # ------------------------------------------------------------------------------------------------ network
@@ -291,7 +299,49 @@ Resources:
       IpProtocol: tcp
       FromPort: 8780
       ToPort: 8780
-  # Readers come by the network load balancer, and are passed on to nodes.
+  # Cameras and readers come by the network load balancer, and are passed on to nodes.
+  AtCameraBalancers:
+    Type: AWS::EC2::SecurityGroup
+    Condition: HasCameraBalancers
+    Properties:
+      GroupDescription: Balancers for cameras
+      VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
+      SecurityGroupIngress:
+        - { Description: RTSP, IpProtocol: tcp, FromPort: 8554, ToPort: 8554, SourceSecurityGroupId: !Ref AtBalancer }
+        - !If
+          - HasOperators
+          - { Description: SSH, IpProtocol: tcp, FromPort: 22, ToPort: 22, CidrIp: !Ref OperatorNetwork }
+          - !Ref AWS::NoValue
+  CameraBalancersToRtsp:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasCameraBalancers
+    Properties:
+      Description: RTSP
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtCameraBalancers
+      IpProtocol: tcp
+      FromPort: 8554
+      ToPort: 8554
+  CameraBalancersToAgents:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasCameraBalancers
+    Properties:
+      Description: Agents
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtCameraBalancers
+      IpProtocol: tcp
+      FromPort: 8780
+      ToPort: 8780
+  CameraBalancersToChecks:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasCameraBalancers
+    Properties:
+      Description: Whether a node takes anybody
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtCameraBalancers
+      IpProtocol: tcp
+      FromPort: 8790
+      ToPort: 8790
   AtReaderBalancers:
     Type: AWS::EC2::SecurityGroup
     Condition: HasReaderBalancers
@@ -367,15 +417,22 @@ Resources:
       ToPort: 8889
   AtAgentBalancer:
     Type: AWS::EC2::SecurityGroup
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       GroupDescription: Who asks any agent for the fleet
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       SecurityGroupIngress:
-        - { Description: Balancers, IpProtocol: tcp, FromPort: 8780, ToPort: 8780, SourceSecurityGroupId: !Ref AtReaderBalancers }
+        - !If
+          - HasReaderBalancers
+          - { Description: Balancers, IpProtocol: tcp, FromPort: 8780, ToPort: 8780, SourceSecurityGroupId: !Ref AtReaderBalancers }
+          - !Ref AWS::NoValue
+        - !If
+          - HasCameraBalancers
+          - { Description: Balancers, IpProtocol: tcp, FromPort: 8780, ToPort: 8780, SourceSecurityGroupId: !Ref AtCameraBalancers }
+          - !Ref AWS::NoValue
   AgentBalancerToAgents:
     Type: AWS::EC2::SecurityGroupIngress
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       Description: Agents
       GroupId: !Ref AtNodes
@@ -593,8 +650,8 @@ Resources:
             Statement:
               - Effect: Allow
                 Resource:
-                  - !Ref IngestionTargets
-                  - !If [HasReaderBalancers, !Ref AgentTargets, !Ref AWS::NoValue]
+                  - !If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]
+                  - !If [HasBalancers, !Ref AgentTargets, !Ref AWS::NoValue]
                 Action:
                   - elasticloadbalancing:DeregisterTargets
                   - elasticloadbalancing:RegisterTargets
@@ -630,7 +687,7 @@ Resources:
 
   BalancerRole:
     Type: AWS::IAM::Role
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       AssumeRolePolicyDocument:
         Version: "2012-10-17"
@@ -638,9 +695,15 @@ Resources:
           - { Effect: Allow, Principal: { Service: ec2.amazonaws.com }, Action: sts:AssumeRole }
       PermissionsBoundary: !If [HasBoundary, !Ref PermissionsBoundary, !Ref AWS::NoValue]
       ManagedPolicyArns: [!Ref RightsOfMachines]
+      Policies:
+        - PolicyName: token
+          PolicyDocument:
+            Version: "2012-10-17"
+            Statement:
+              - { Effect: Allow, Resource: !Ref WorkerToken, Action: secretsmanager:GetSecretValue }
   BalancerProfile:
     Type: AWS::IAM::InstanceProfile
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       Roles: [!Ref BalancerRole]
 
@@ -744,7 +807,7 @@ Resources:
       SslPolicy: ELBSecurityPolicy-TLS13-1-2-2021-06
       DefaultActions: [{ Type: forward, TargetGroupArn: !Ref DistributionTargets }]
 
-  # ------------------------------------------------------------------------------------------------ balancers for readers
+  # ------------------------------------------------------------------------------------------------ mtxfleet balancer
 
   HlsTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
@@ -793,7 +856,7 @@ Resources:
   # A name for whichever agents there are: one that answers tells of all nodes.
   AgentBalancer:
     Type: AWS::ElasticLoadBalancingV2::LoadBalancer
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       Type: network
       Scheme: internal
@@ -801,10 +864,10 @@ Resources:
       Subnets: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
       LoadBalancerAttributes:
         - { Key: load_balancing.cross_zone.enabled, Value: "true" }
-  # Ingestion nodes, which wait for a network load balancer in any case when they drain.
+  # Ingestion nodes: there is always one.
   AgentTargets:
     Type: AWS::ElasticLoadBalancingV2::TargetGroup
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       VpcId: !If [HasOwnNetwork, !Ref Network, !Ref Vpc]
       Protocol: TCP
@@ -814,13 +877,63 @@ Resources:
         - { Key: deregistration_delay.timeout_seconds, Value: "30" }
   AgentListener:
     Type: AWS::ElasticLoadBalancingV2::Listener
-    Condition: HasReaderBalancers
+    Condition: HasBalancers
     Properties:
       LoadBalancerArn: !Ref AgentBalancer
       Protocol: TCP
       Port: 8780
       DefaultActions: [{ Type: forward, TargetGroupArn: !Ref AgentTargets }]
 
+  CameraBalancerMachine:
+    Type: AWS::EC2::LaunchTemplate
+    Condition: HasCameraBalancers
+    Properties:
+      LaunchTemplateData:
+        ImageId: !Ref Image
+        BlockDeviceMappings:
+          - { DeviceName: /dev/xvda, Ebs: { VolumeType: gp3, Encrypted: true } }
+        InstanceType: !Ref InstanceType
+        KeyName: !If [HasKey, !Ref KeyName, !Ref AWS::NoValue]
+        IamInstanceProfile: { Arn: !GetAtt BalancerProfile.Arn }
+        SecurityGroupIds: !If
+          - HasSecurityGroups
+          - !Split [",", !Join [",", [!Ref AtCameraBalancers, !Join [",", !Ref SecurityGroups]]]]
+          - [!Ref AtCameraBalancers]
+        MetadataOptions: { HttpTokens: required }
+        UserData:
+          Fn::Base64: !Sub |
+            ## template: jinja
+            #cloud-config
+            bootcmd:
+              - |
+                for try in 1 2 3 4 5 6 7 8 9 10; do
+                    token=$(mtxfleet secret ${WorkerToken}) && break
+                    sleep 3
+                done
+                [ -z "$token" ] || echo "$token" | install -o mtxfleet -m 600 /dev/stdin /etc/mtxfleet/worker.token
+            write_files:
+              - path: /etc/mtxfleet/logs.conf
+                content: GROUP=${Logs}
+              - path: /etc/mtxfleet/balancer.conf
+                content: |
+                  OPTIONS=--name {{ v1.instance_id }}.{{ v1.availability_zone }} --agents http://${AgentBalancer.DNSName}:8780 --ingestion-bind 0.0.0.0:8554
+  CameraBalancerGroup:
+    Type: AWS::AutoScaling::AutoScalingGroup
+    Condition: HasCameraBalancers
+    DependsOn: [NetworkIsThere, IngestionListener, AgentListener]
+    Properties:
+      MinSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
+      MaxSize: !FindInMap [Ingestion, !Ref Cameras, Balancers]
+      VPCZoneIdentifier: !If [HasOwnNetwork, [!Ref SubnetA, !Ref SubnetB], !Ref Subnets]
+      # A machine that was launched in another zone's place would be ended when that is back, with its cameras' connections.
+      AvailabilityZoneDistribution: { CapacityDistributionStrategy: balanced-only }
+      LaunchTemplate:
+        LaunchTemplateId: !Ref CameraBalancerMachine
+        Version: !GetAtt CameraBalancerMachine.LatestVersionNumber
+      HealthCheckType: EC2
+      TargetGroupARNs: [!Ref IngestionTargets]
+      Tags:
+        - { Key: Name, Value: !Sub "${AWS::StackName} camera balancer", PropagateAtLaunch: true }
   ReaderBalancerMachine:
     Type: AWS::EC2::LaunchTemplate
     Condition: HasReaderBalancers
@@ -841,6 +954,13 @@ Resources:
           Fn::Base64: !Sub |
             ## template: jinja
             #cloud-config
+            bootcmd:
+              - |
+                for try in 1 2 3 4 5 6 7 8 9 10; do
+                    token=$(mtxfleet secret ${WorkerToken}) && break
+                    sleep 3
+                done
+                [ -z "$token" ] || echo "$token" | install -o mtxfleet -m 600 /dev/stdin /etc/mtxfleet/worker.token
             write_files:
               - path: /etc/mtxfleet/logs.conf
                 content: GROUP=${Logs}
@@ -929,7 +1049,9 @@ Resources:
         Version: !GetAtt IngestionMachine.LatestVersionNumber
       NewInstancesProtectedFromScaleIn: true
       HealthCheckType: EC2
-      TargetGroupARNs: [!Ref IngestionTargets, !If [HasReaderBalancers, !Ref AgentTargets, !Ref AWS::NoValue]]
+      TargetGroupARNs:
+        - !If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]
+        - !If [HasBalancers, !Ref AgentTargets, !Ref AWS::NoValue]
       # Declared here: a hook of its own resource would miss the first machines.
       LifecycleHookSpecificationList:
         - LifecycleHookName: mtxfleet-launch

@@ -171,6 +171,22 @@ class Template(unittest.TestCase):
                 self.assertIn(int(most), range(math.ceil(needed * 1.2), needed * 2), f"{role} for {load}")
                 self.assertEqual(int(machines), int(most) + 1)
 
+    def test_cameras_come_through_balancers_of_which_one_may_fail(self) -> None:
+        self.assertRegex(TEMPLATE, r'\n  CameraBalancers:\n.*\n    Default: "yes"\n')
+        self.assertIn("TargetGroupARNs: [!Ref IngestionTargets]", resource("CameraBalancerGroup"))
+        for name in ("IngestionNodes", "Role"):
+            self.assertIn("!If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]", resource(name))
+        rules = [text for text in all_resources().values() if "SourceSecurityGroupId: !Ref AtCameraBalancers\n" in text]
+        self.assertEqual(re.findall(r"ToPort: (\d+)", "".join(rules)), ["8554", "8780", "8790"])
+        rows = re.findall(r'"(\d+)": \{.* Balancers: (\d+),', TEMPLATE)
+        self.assertEqual([int(cameras) <= 100 * (int(balancers) - 1) for cameras, balancers in rows], [True] * 5)
+
+    def test_balancers_get_the_token_for_recordings_and_no_other_secret(self) -> None:
+        self.assertEqual(re.findall(r"Resource: (!Ref \w+)", resource("BalancerRole")), ["!Ref WorkerToken"])
+        for name in ("CameraBalancerMachine", "ReaderBalancerMachine"):
+            self.assertIn("mtxfleet secret ${WorkerToken}", resource(name))
+            self.assertIn("-m 600 /dev/stdin /etc/mtxfleet/worker.token", resource(name))
+
     def test_only_ingestion_nodes_write_the_archive(self) -> None:
         self.assertIn("!GetAtt Profile.Arn", resource("IngestionMachine"))
         self.assertIn("!GetAtt DistributionProfile.Arn", resource("DistributionMachine"))

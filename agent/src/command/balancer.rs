@@ -179,21 +179,23 @@ mod tests {
     }
 
     #[test]
-    fn the_template_for_aws_starts_balancers_at_the_ports_that_readers_are_sent_to() {
+    fn the_template_for_aws_starts_balancers_at_the_ports_that_cameras_and_readers_are_sent_to() {
         let template = include_str!("../../../packaging/aws/fleet.yaml");
-        let options = template.lines().find_map(|line| line.trim().strip_prefix("OPTIONS=")).expect("it has some");
-        let options = options.replace("${AgentBalancer.DNSName}", "agents.example");
-        let options = options.replace("{{ v1.instance_id }}.{{ v1.availability_zone }}", "i-1.eu-central-1a");
-        assert!(!options.contains(['$', '{']), "{options}");
-        let line = Line::try_parse_from(["balancer"].into_iter().chain(options.split_whitespace()));
-        let config = line.unwrap_or_else(|error| panic!("{error}")).balancer.config().expect("good");
-        assert_eq!(config.agents, ["http://agents.example:8780"]);
-        let Frontends { ingestion, distribution, hls, whep, .. } = config.frontends;
-        assert_eq!(ingestion, None, "cameras go straight to nodes");
-        let binds = [distribution, hls.map(|(bind, _)| bind), whep.map(|(bind, _)| bind)];
-        let ports = binds.map(|bind| bind.expect("served").port());
-        assert_eq!(ports, [9554, 9888, 9889]);
-        for port in ports {
+        let served = |options: &str| {
+            let options = options.replace("${AgentBalancer.DNSName}", "agents.example");
+            let options = options.replace("{{ v1.instance_id }}.{{ v1.availability_zone }}", "i-1.eu-central-1a");
+            assert!(!options.contains(['$', '{']), "{options}");
+            let line = Line::try_parse_from(["balancer"].into_iter().chain(options.split_whitespace()));
+            let config = line.unwrap_or_else(|error| panic!("{error}")).balancer.config().expect("good");
+            assert_eq!(config.agents, ["http://agents.example:8780"]);
+            let Frontends { ingestion, distribution, hls, whep, .. } = config.frontends;
+            let binds = [ingestion, distribution, hls.map(|(bind, _)| bind), whep.map(|(bind, _)| bind)];
+            binds.into_iter().flatten().map(|bind| bind.port()).collect::<Vec<_>>()
+        };
+        let ports: Vec<_> =
+            template.lines().filter_map(|line| line.trim().strip_prefix("OPTIONS=")).map(served).collect();
+        assert_eq!(ports, [vec![8554], vec![9554, 9888, 9889]]);
+        for port in ports.concat() {
             // That for RTSP has the nodes themselves for targets where there are no balancers.
             let ports = [format!("Port: {port}"), format!("Port: !If [HasReaderBalancers, {port}, 8554]")];
             let named = template.lines().filter(|line| ports.iter().any(|port| port == line.trim())).count();
