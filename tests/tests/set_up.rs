@@ -13,8 +13,7 @@ use mtxfleet_tests::lab::process::{Process, Recipe};
 use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::lab::worker::Worker;
 use mtxfleet_tests::lab::{self, programs};
-use mtxfleet_tests::notes;
-use mtxfleet_tests::server_binary::{self, ServerBinary, ServerKind};
+use mtxfleet_tests::server_binary::{self, ServerBinary};
 use mtxfleet_wire::MemberView;
 
 /// Frames of a worker between two events: more than a GOP.
@@ -236,12 +235,6 @@ pub async fn drains_without_loss(program: &Path, server: &ServerBinary) -> Resul
 async fn what_init_writes_is_a_fleet_that_drains_without_loss() {
     let _turn = lab::turn().await;
     let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
-    if server.kind == ServerKind::StandIn {
-        return notes::skipped(
-            "a fleet that `mtxfleet init` set up",
-            "it is closed, and the stand-in asks nobody about logins",
-        );
-    }
     let program = programs::of_workspace("mtxfleet").expect("built");
     drains_without_loss(&program, &server).await.expect("it drains");
 }

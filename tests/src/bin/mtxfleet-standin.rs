@@ -32,6 +32,7 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
     let yaml = std::fs::read_to_string(&arguments.config)
         .map_err(|error| anyhow::anyhow!("{}: {error}", arguments.config.display()))?;
     let config = Config::parse(&yaml)?;
+    tokio::spawn(follow(arguments.config, yaml, config.clone()));
     let mut still = signal(SignalKind::user_defined1())?;
     tokio::spawn(async move {
         while still.recv().await.is_some() {
@@ -43,5 +44,16 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
         ended = standin::run(config) => ended,
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
+    }
+}
+
+/// Takes the users of the file whenever that has changed.
+async fn follow(file: PathBuf, mut known: String, config: Config) {
+    loop {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        if let Some(yaml) = std::fs::read_to_string(&file).ok().filter(|yaml| *yaml != known) {
+            Config::parse(&yaml).iter().for_each(|new| config.take_users_of(new));
+            known = yaml;
+        }
     }
 }

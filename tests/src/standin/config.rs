@@ -4,9 +4,15 @@
 //! ignored; protocols it does not speak are named by [`Config::unserved`], so that nobody waits for them. Defaults are
 //! those of MediaMTX 1.20.1.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
 
 use anyhow::{Context, bail, ensure};
+use argon2::{Argon2, PasswordVerifier as _};
 use base64::Engine;
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
@@ -35,7 +41,8 @@ pub struct Config {
     pub hls: bool,
     /// WebRTC is on in the file: its lists answer, empty.
     pub webrtc: bool,
-    users: Vec<User>,
+    /// Shared by all clones.
+    users: Arc<RwLock<Vec<User>>>,
     pub(super) paths: Vec<Arc<PathConf>>,
     defaults: RawPath,
     unserved: Vec<&'static str>,
@@ -193,7 +200,7 @@ impl Config {
     /// # Errors
     ///
     /// When it is no YAML, a value is of a wrong kind, or it asks for something that changes who may do what and that
-    /// the stand-in cannot do (external authentication, hashed passwords other than SHA-256).
+    /// the stand-in cannot do (external authentication).
     pub fn parse(yaml: &str) -> anyhow::Result<Config> {
         let raw: Raw = serde_saphyr::from_str(yaml).context("the configuration cannot be read")?;
         ensure!(raw.rtsp, "rtsp is off: the stand-in serves nothing else, use the real MediaMTX");
@@ -202,9 +209,6 @@ impl Config {
         let unserved =
             [("rtmp", raw.rtmp), ("hls", raw.hls), ("webrtc", raw.webrtc), ("srt", raw.srt), ("moq", raw.moq)];
         let users = raw.auth_internal_users.unwrap_or_else(default_users);
-        for secret in users.iter().filter_map(|user| user.pass.as_deref()) {
-            ensure!(!secret.starts_with("argon2:"), "argon2 passwords need the real MediaMTX");
-        }
         let defaults = raw.path_defaults.unwrap_or_default();
         let mut paths = raw
             .paths
@@ -223,11 +227,17 @@ impl Config {
             write_queue_size: raw.write_queue_size,
             hls: raw.hls,
             webrtc: raw.webrtc,
-            users,
+            users: Arc::new(RwLock::new(users)),
             paths: paths.into_iter().map(Arc::new).collect(),
             defaults,
             unserved: unserved.into_iter().filter_map(|(name, on)| on.then_some(name)).collect(),
         })
+    }
+
+    /// Who may do what is as that one says from now on; who is connected stays, as at the real one.
+    pub fn take_users_of(&self, other: &Config) {
+        let users = other.users.read().unwrap_or_else(PoisonError::into_inner).clone();
+        *self.users.write().unwrap_or_else(PoisonError::into_inner) = users;
     }
 
     /// Protocols that the file turns on (or does not turn off) and that the stand-in does not speak.
@@ -252,7 +262,7 @@ impl Config {
 
     /// Whether somebody at `ip` with these credentials may do `action` on `path` (empty for the API and metrics).
     pub fn allows(&self, action: Action, path: &str, credentials: Option<&Credentials>, ip: IpAddr) -> bool {
-        self.users.iter().any(|user| {
+        self.users.read().unwrap_or_else(PoisonError::into_inner).iter().any(|user| {
             user.is(credentials)
                 && (user.ips.is_empty() || user.ips.iter().any(|range| contains(range, ip)))
                 && user.permissions.iter().any(|permission| permission.allows(action, path))
@@ -372,11 +382,12 @@ impl Permission {
     }
 }
 
-/// Compares with a plain value or one given as `sha256:BASE64`.
+/// Compares with a plain value, or one given as `sha256:BASE64` or `argon2:PHC`.
 fn matches(expected: &str, given: &str) -> bool {
-    match expected.strip_prefix("sha256:") {
-        Some(hash) => base64::engine::general_purpose::STANDARD.encode(Sha256::digest(given)) == hash,
-        None => expected == given,
+    match expected.split_once(':') {
+        Some(("sha256", hash)) => base64::engine::general_purpose::STANDARD.encode(Sha256::digest(given)) == hash,
+        Some(("argon2", hash)) => Argon2::default().verify_password(given.as_bytes(), hash).is_ok(),
+        _ => expected == given,
     }
 }
 
