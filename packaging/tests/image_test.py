@@ -122,6 +122,15 @@ class OnMachines(unittest.TestCase):
         self.addCleanup(self.ends.close)
         self.folder = Path(self.ends.enter_context(tempfile.TemporaryDirectory(prefix="mtxfleet-")))
         self.ends.enter_context(machines.network())
+        self.logins: dict[str, str] = {}
+
+    def began(self, told: str) -> None:
+        """A fleet, whose first `init` said this. Cameras and readers log in as it says."""
+        self.logins = dict(re.findall(r"rtsp://(\w+):(\S+)@", told))
+
+    def url(self, user: str, machine: Node, port: int = 8554) -> str:
+        """Of its RTSP server."""
+        return f"rtsp://{user}:{self.logins[user]}@{machine.address}:{port}"
 
     def machine(
         self,
@@ -163,13 +172,13 @@ class OnMachines(unittest.TestCase):
 
     def camera(self, machine: Node) -> None:
         """`cam1`, which publishes to this node until the end."""
-        command = (*CAMERA.split(), f"rtsp://{machine.address}:8554/cam1")
+        command = (*CAMERA.split(), f"{self.url('camera', machine)}/cam1")
         self.ends.enter_context(beside(*command, log=self.folder / "camera"))
         wait_for("the camera to be seen", lambda: '"flowing":true' in (self.ask(machine, "/v1/streams") or ""))
 
     def watch(self, machine: Node) -> None:
         """Reads `cam1` there."""
-        probe = f"ffprobe -loglevel error -rtsp_transport tcp rtsp://{machine.address}:8554/cam1"
+        probe = f"ffprobe -loglevel error -rtsp_transport tcp {self.url('viewer', machine)}/cam1"
         watch = ["ip", "netns", "exec", machines.SWITCH, "timeout", "10", *probe.split()]
         wait_for(
             "somebody to see cam1", lambda: subprocess.run(watch, check=False, capture_output=True).returncode == 0
@@ -178,7 +187,7 @@ class OnMachines(unittest.TestCase):
     def worker(self, name: str, machine: Machine, token: str) -> "Worker":
         """It reads `cam1` at the second node of this machine."""
         worker = Worker(self.folder / name)
-        url, agent = f"rtsp://{machine.address}:9554", f"http://{machine.address}:9780"
+        url, agent = self.url("viewer", machine, 9554), f"http://{machine.address}:9780"
         named = (url, "fleet", "cam1", name, token, str(self.folder / f"{name}.journal"), "-", agent)
         self.ends.enter_context(beside(os.environ["LAB_WORKER"], *named, log=worker.log))
         worker.wait_for_more(50)
@@ -189,7 +198,8 @@ class OnMachines(unittest.TestCase):
         machine = self.machine(1)
         machine.boot()
         self.wait_up(machine)
-        machine.run(f"mtxfleet init --role ingestion --advertise {machine.address} --set cluster.min_ingestion=0")
+        init = f"mtxfleet init --role ingestion --advertise {machine.address} --set cluster.min_ingestion=0"
+        self.began(machine.run(init))
         machine.run("systemctl start mediamtx mtxfleet")
         self.wait_ready(machine)
         return machine
@@ -311,6 +321,26 @@ write_files:
         balancer.boot()
         self.watch(balancer)
 
+    def test_an_upgrade_of_a_load_balancer_cuts_no_camera_and_leaves_no_old_process(self) -> None:
+        node = self.started()
+        options = f"OPTIONS=--agents http://{node.address}:8780 --ingestion-bind 0.0.0.0:8554\n"
+        balancer = self.machine(2, {"/etc/mtxfleet/balancer.conf": options})
+        balancer.boot()
+        wait_for("it to listen", lambda: balancer.tries("ss -Hltn sport 8554 | grep ."))
+        command = (*CAMERA.split(), f"{self.url('camera', balancer)}/cam1")
+        self.ends.enter_context(beside(*command, log=self.folder / "camera"))
+        self.watch(node)
+
+        def holders() -> set[str]:
+            return set(re.findall(r"pid=(\d+)", balancer.run("ss -Htnp state established sport 8554")))
+
+        (before,) = holders()
+        balancer.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
+        balancer.run("dpkg --install /root/mtxfleet.deb")
+        wait_for("the old process to end", lambda: balancer.tries(f"test ! -e /proc/{before}"))
+        self.assertEqual(len(holders()), 1)
+        self.watch(node)
+
     def test_packer_builds_it(self) -> None:
         if reason := packer_build.why_not():
             note(f"skipped: packer build against moto: {reason}")
@@ -355,7 +385,7 @@ class Containers(OnMachines):
         host.build(bare, Path(os.environ["PACKAGE"]), Path(os.environ["MEDIAMTX_BIN"]))
         restart = 'mediamtx.restart_command=["touch","/var/lib/mediamtx/restart"]'
         init = ("mtxfleet", "init", "--role", "ingestion", "--advertise", host.address, "--set", restart)
-        host.compose("run", "-T", "--rm", "agent", *init, "--set", "cluster.min_ingestion=0")
+        self.began(host.compose("run", "-T", "--rm", "agent", *init, "--set", "cluster.min_ingestion=0"))
         host.compose("up", "--detach")
         is_ready = functools.partial(self.ask, host, "/readyz")
         wait_for("the node to be ready", is_ready)
@@ -392,7 +422,7 @@ class Package(OnMachines):
             return machine.run(command, stdin)
 
         start = "systemctl enable --now mediamtx mtxfleet mediamtx@distribution mtxfleet@distribution"
-        run(first, f"mtxfleet init --role ingestion --advertise {first.address}")
+        self.began(run(first, f"mtxfleet init --role ingestion --advertise {first.address}"))
         run(first, "mtxfleet init --role distribution --beside")
         run(first, start)
         for machine in others:
