@@ -15,6 +15,7 @@ mod figure;
 mod frontier;
 mod handovers;
 mod ingestion;
+mod last_hop;
 mod load_step;
 mod odd_cameras;
 mod outage;
@@ -44,6 +45,7 @@ fn main() -> Result<()> {
         "frontier" => frontier::run(),
         "handovers" => handovers::run(),
         "ingestion" => ingestion::run(),
+        "last_hop" => last_hop::run(),
         "load_step" => load_step::run(),
         "odd_cameras" => odd_cameras::run(rest),
         "outage" => outage::run(),

@@ -1,27 +1,39 @@
-//! What a balancer costs that reads each camera once for all viewers of RTSP, beside HAProxy, which reads it once for each: 5 cameras of
-//! 2 Mbit/s with 30, 10 and one viewer each, at the same distribution node, in the same run.
+//! What `mtxfleet balancer` costs, which reads each camera once for all viewers of RTSP, beside HAProxy, which reads it once for each: at
+//! the same nodes, in the same run. Then it is upgraded under 100 cameras and 500 viewers.
 //!
 //! Needs MediaMTX itself: the stand-in is no peer. `MTXFLEET_BENCH_SECONDS` sets how long each is measured (20).
 
+use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use mtxfleet_tests::lab::Lab;
-use mtxfleet_tests::lab::agent::client;
 use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
-use mtxfleet_tests::lab::wait::wait_for;
+use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::odd_camera::{Habit, OddCamera};
+use mtxfleet_tests::plain_reader::PlainReader;
 use mtxfleet_tests::server_binary;
-use mtxfleet_wire::{NodeId, Role};
-use tokio::net::TcpListener;
+use mtxfleet_wire::NodeId;
 
 use crate::figure::{Figure, cpu_seconds, number, resident_kib};
-use crate::relay::cameras;
-use crate::relay::readers::Readers;
-
-const CAMERAS: usize = 5;
+use crate::relay::readers::{Door, Watching};
 
 /// Viewers of a camera, and what may be spent for them, of what HAProxy spends.
-const VIEWERS: [(usize, f64); 3] = [(30, 0.3), (10, 0.5), (1, 1.2)];
+const VIEWERS: [(usize, f64); 3] = [(1, 1.2), (10, 0.5), (30, 0.3)];
+
+const PEER: &str = "HAProxy, same run";
+
+/// What is done once, at the opening, is over by then.
+const SETTLED: Duration = Duration::from_secs(3);
+
+/// Both balancers, the project's own first.
+struct Pair {
+    balancers: [FleetBalancer; 2],
+    pids: [u32; 2],
+    measure_for: Duration,
+}
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
@@ -33,55 +45,124 @@ pub async fn run() -> Result<()> {
             return Ok(());
         }
     };
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let at = listener.local_addr()?;
-    tokio::spawn(cameras::serve(listener));
     let lab = Lab::builder().ingestion(1).distribution(1).redis(None).server(server).start().await?;
-    let owner = lab.node(&NodeId::new("ingest-1")?)?;
-    for camera in 1..=CAMERAS {
-        let url = format!("http://{}/v3/config/paths/add/cam{camera}", owner.server.at.api);
-        let path = serde_json::json!({ "source": format!("rtsp://{at}/cam{camera}"), "rtspTransport": "tcp", "record": false });
-        client().post(url).json(&path).send().await?.error_for_status()?;
-    }
-    wait_for("the cameras", Duration::from_secs(60), async || -> Result<()> {
-        let streams = owner.agent.streams().await?;
-        let flowing = streams.iter().filter(|view| view.stream.owned && view.stream.flowing).count();
-        ensure!(flowing >= CAMERAS, "{flowing}");
-        Ok(())
-    })
-    .await?;
-    let nodes: Vec<NodeId> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+    let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
     let own = FleetBalancer::start("lb-1", &lab, &nodes).await?;
     let haproxy = FleetBalancer::start_with("lb-2", &lab, &nodes, &["--rtsp-by-haproxy"]).await?;
-    let pids = [own.rtsp_pid()?, haproxy.haproxy_pid().await?];
-    for (viewers, goal) in VIEWERS {
-        let mut readers = Vec::new();
-        for balancer in [&own, &haproxy] {
-            for _ in 0..viewers {
-                readers.push(Readers::start(balancer.live, CAMERAS).await?);
-            }
-        }
-        // What is done once, at the opening, is over.
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        let (before, began) = (readers.iter().map(Readers::bytes).collect::<Vec<_>>(), Instant::now());
-        let spent = pids.map(cpu_seconds);
-        tokio::time::sleep(measure_for).await;
-        let passed = began.elapsed();
-        let mut percent = [0.0; 2];
-        for ((pid, spent), percent) in pids.into_iter().zip(spent).zip(&mut percent) {
-            *percent = (cpu_seconds(pid)? - spent?) / passed.as_secs_f64() * 100.0;
-        }
-        for (readers, before) in readers.iter().zip(&before) {
-            readers.check(before, passed)?;
-        }
-        let of = format!("{CAMERAS} cameras of 2 Mbit/s with {viewers} RTSP viewers each");
-        let [mib, of_haproxy] = pids.map(|pid| resident_kib(pid).map(|kib| kib as f64 / 1024.0));
-        Figure::new(format!("CPU of the balancer, {of}"), percent[0], "% of a core", format!("{goal} of the peer's"))
-            .beside("HAProxy, same run", percent[1])
-            .print();
-        Figure::new(format!("memory (RSS) of the balancer, {of}"), mib?, "MiB", "known")
-            .beside("HAProxy, same run", of_haproxy?)
-            .print();
+    let mut pair =
+        Pair { pids: [own.rtsp_pid()?, haproxy.haproxy_pid().await?], balancers: [own, haproxy], measure_for };
+    let node = lab.nodes[0].server.at.rtsp;
+    watched(&pair, node).await?;
+    published(&pair).await?;
+    tenfold(&pair, node).await?;
+    upgraded(&mut pair.balancers[0], &lab).await
+}
+
+async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Habit) -> Result<Vec<OddCamera>> {
+    try_join_all((0..count).map(async |number| OddCamera::start(at, &format!("{prefix}{number}"), habit).await)).await
+}
+
+/// So many of each of those cameras.
+async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) -> Result<Vec<Watching>> {
+    let (mut all, door) = (Vec::new(), Door::default());
+    for _ in 0..each {
+        let watch = async |number| {
+            let stream = format!("{prefix}{number}");
+            wait_for(&stream, PATIENCE, async || Watching::start(at, &stream, &door).await).await
+        };
+        all.extend(try_join_all((0..cameras).map(watch)).await?);
     }
+    Ok(all)
+}
+
+impl Pair {
+    /// Percent of a core and MiB of each, while these viewers all get as much as the others.
+    async fn cost(&self, viewers: &[Watching]) -> Result<[[f64; 2]; 2]> {
+        tokio::time::sleep(SETTLED).await;
+        let (before, began) = (viewers.iter().map(Watching::bytes).collect::<Vec<_>>(), Instant::now());
+        let spent = [cpu_seconds(self.pids[0])?, cpu_seconds(self.pids[1])?];
+        tokio::time::sleep(self.measure_for).await;
+        let cost = |at: usize| -> Result<[f64; 2]> {
+            let percent = (cpu_seconds(self.pids[at])? - spent[at]) / began.elapsed().as_secs_f64() * 100.0;
+            Ok([percent, resident_kib(self.pids[at])? as f64 / 1024.0])
+        };
+        let got: Vec<u64> = viewers.iter().zip(before).map(|(viewer, before)| viewer.bytes() - before).collect();
+        let most = got.iter().max().copied().unwrap_or_default();
+        ensure!(got.iter().all(|got| *got > most / 10 * 9), "the work was not done: {got:?}");
+        Ok([cost(0)?, cost(1)?])
+    }
+
+    async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<()> {
+        let [[cpu, mib], [peers_cpu, peers_mib]] = self.cost(viewers).await?;
+        let goal = format!("{goal} of the peer's");
+        Figure::new(format!("CPU of the balancer, {of}"), cpu, "% of a core", goal).beside(PEER, peers_cpu).print();
+        Figure::new(format!("memory (RSS) of the balancer, {of}"), mib, "MiB", "known").beside(PEER, peers_mib).print();
+        Ok(())
+    }
+}
+
+async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
+    const CAMERAS: usize = 10;
+    let cameras = cameras(node, "large", CAMERAS, Habit::LargePictures).await?;
+    let mut all = Vec::new();
+    for (each, goal) in VIEWERS {
+        let more = each - all.len() / (2 * CAMERAS);
+        for balancer in &pair.balancers {
+            all.extend(viewers(balancer.live, "large", CAMERAS, more).await?);
+        }
+        pair.print(&all, &format!("{CAMERAS} cameras of 2 Mbit/s with {each} RTSP viewers each"), goal).await?;
+    }
+    drop(all);
+    let readers =
+        pair.balancers.each_ref().map(|balancer| PlainReader::start(&format!("rtsp://{}/large0", balancer.live)));
+    tokio::time::sleep(pair.measure_for).await;
+    let sent: HashMap<u64, Instant> = cameras[0].sent.pictures().iter().map(|sent| (sent.hash, sent.at)).collect();
+    let [own, peer] = readers.map(|reader| {
+        let delay = |frame: &mtxfleet_tests::plain_reader::SeenFrame| Some(frame.at - *sent.get(&frame.hash)?);
+        let mut delays: Vec<Duration> = reader.frames().iter().filter_map(delay).collect();
+        delays.sort();
+        delays.get(delays.len() / 2).map_or(f64::NAN, |median| median.as_secs_f64() * 1e3)
+    });
+    Figure::new("a frame from camera to viewer, through two nodes, median", own, "ms", "5").beside(PEER, peer).print();
+    Ok(())
+}
+
+async fn published(pair: &Pair) -> Result<()> {
+    const CAMERAS: usize = 20;
+    // The streams that were watched are closed by then.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let own = cameras(pair.balancers[0].ingest, "held", CAMERAS, Habit::LargePictures).await?;
+    let peers = cameras(pair.balancers[1].ingest, "passed", CAMERAS, Habit::LargePictures).await?;
+    pair.print(&[], &format!("{CAMERAS} cameras of 2 Mbit/s that publish"), 1.5).await?;
+    ensure!(own.iter().chain(&peers).all(|camera| camera.times_cut_off() == 0), "a camera was cut off");
+    Ok(())
+}
+
+async fn tenfold(pair: &Pair, node: SocketAddr) -> Result<()> {
+    let (_cameras, live) = (cameras(node, "small", 10, Habit::None).await?, pair.balancers[0].live);
+    let mut all = viewers(live, "small", 10, 20).await?;
+    let [few, _] = pair.cost(&all).await?;
+    all.extend(viewers(live, "small", 10, 180).await?);
+    let [many, _] = pair.cost(&all).await?;
+    for (at, (what, unit)) in [("CPU", "% of a core"), ("memory (RSS)", "MiB")].into_iter().enumerate() {
+        let what = format!("{what} of the balancer, 2,000 viewers of 10 cameras of 400 kbit/s");
+        Figure::new(what, many[at], unit, "ten times the peer's").beside("200 viewers", few[at]).print();
+    }
+    Ok(())
+}
+
+async fn upgraded(balancer: &mut FleetBalancer, lab: &Lab) -> Result<()> {
+    let cameras = cameras(balancer.ingest, "few", 100, Habit::FewPictures).await?;
+    let viewers = viewers(balancer.live, "few", 100, 5).await?;
+    let began = Instant::now();
+    balancer.upgrade(lab).await?;
+    let (took, before) = (began.elapsed(), viewers.iter().map(Watching::bytes).collect::<Vec<_>>());
+    tokio::time::sleep(SETTLED).await;
+    let ended = viewers.iter().zip(before).filter(|(viewer, before)| viewer.bytes() == *before).count() as u64
+        + cameras.iter().map(OddCamera::times_cut_off).sum::<u64>();
+    let of = "an upgrade under 100 cameras and 500 viewers";
+    Figure::new(format!("connections that end in {of}"), ended as f64, "connections", "0").print();
+    Figure::new(format!("until the old process has ended, {of}"), took.as_secs_f64(), "s", "none").print();
+    ensure!(ended == 0, "{ended} connections ended");
     Ok(())
 }

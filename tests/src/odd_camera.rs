@@ -45,6 +45,8 @@ pub enum Habit {
     LargePictures,
     /// Five pictures a second, so that hundreds of cameras fit into one machine.
     FewPictures,
+    /// A keyframe in so many pictures, and not in 25.
+    Gop(u64),
 }
 
 /// Publishes H.264, and connects again whenever it is cut off; what it films meanwhile nobody gets. Dropped, it ends.
@@ -52,6 +54,7 @@ pub enum Habit {
 pub struct OddCamera {
     pub sent: Arc<Sent>,
     restarts: Arc<AtomicU64>,
+    ends: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
@@ -64,6 +67,8 @@ impl OddCamera {
         let first = connect(server, path).await?;
         let (sent, restarts) = (Arc::<Sent>::default(), Arc::<AtomicU64>::default());
         let (noting, asked, path) = (Arc::clone(&sent), Arc::clone(&restarts), path.to_owned());
+        let ends = Arc::<AtomicU64>::default();
+        let counting = Arc::clone(&ends);
         let task = tokio::spawn(async move {
             let (mut publisher, mut restarted) = (Some(first), 0);
             let mut film = Film::begin(habit);
@@ -78,14 +83,20 @@ impl OddCamera {
                     noting.note(Arrival { hash: content, at: Instant::now() });
                 } else {
                     restarted = wanted;
-                    drop(publisher.take());
+                    counting.fetch_add(u64::from(publisher.take().is_some()), Ordering::Relaxed);
                     tokio::time::sleep(AWAY).await;
                     publisher = connect(server, &path).await.ok();
                     film.restart();
                 }
             }
         });
-        Ok(Self { sent, restarts, task })
+        Ok(Self { sent, restarts, ends, task })
+    }
+
+    /// How often its connection has ended.
+    #[must_use]
+    pub fn times_cut_off(&self) -> u64 {
+        self.ends.load(Ordering::Relaxed)
     }
 
     /// Cuts its connection, and is back after a fifth of a second.
@@ -128,7 +139,11 @@ impl Film {
         let ticks = if let Habit::Clock(ticks) = self.habit { ticks } else { TICKS };
         let is_odd = self.habit == Habit::OddStamps && self.number % 50 == 49;
         let timestamp = (self.number as u32).wrapping_mul(ticks).wrapping_add(if is_odd { THREE_HOURS } else { 0 });
-        let content = if self.habit == Habit::StillScene { still(self.number) } else { self.number };
+        let content = match self.habit {
+            Habit::StillScene => still(self.number),
+            Habit::Gop(pictures) => 25 * self.number + u64::from(!self.number.is_multiple_of(pictures)),
+            _ => self.number,
+        };
         let nal = picture(VideoCodec::H264, content).repeat(if self.habit == Habit::LargePictures { 5 } else { 1 });
         let most = if self.habit == Habit::LongPackets { LONG } else { SHORT };
         let packets = if nal.len() <= most {
@@ -142,7 +157,7 @@ impl Film {
 
     /// Goes on at a keyframe, now, with a new SSRC, as a camera does that was started again.
     fn restart(&mut self) {
-        self.number = self.number.next_multiple_of(25);
+        self.number = self.number.next_multiple_of(if let Habit::Gop(pictures) = self.habit { pictures } else { 25 });
         self.began = Instant::now().checked_sub(INTERVAL * self.number as u32).unwrap_or(self.began);
         self.packetiser = packetiser(self.packetiser.ssrc + 1);
     }

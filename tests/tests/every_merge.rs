@@ -1,11 +1,12 @@
 //! What must hold before every merge, on a whole fleet of real processes: each once, on MediaMTX where it can be had, else
 //! on the stand-in. `soak` has the same with more phases, more nodes and both servers.
 
+use mtxfleet_tests::lab::last_hop::Event;
 use mtxfleet_tests::server_binary::{self, ServerBinary};
-use mtxfleet_wire::Phase;
+use mtxfleet_wire::{Phase, Role};
 
 use crate::fleet::soak::resume::crashes;
-use crate::fleet::soak::{aws, aws_contract, documented, doors, drain, faults, ingestion_drain, viewers};
+use crate::fleet::soak::{aws, aws_contract, documented, doors, drain, faults, ingestion_drain, last_hop, viewers};
 
 async fn best_server() -> ServerBinary {
     // May download a release: blocks.
@@ -44,6 +45,12 @@ async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url() {
     if let Some(server) = viewers::real("HLS and WebRTC viewers in a browser").await {
         viewers::drains_cut_browsers_once(server).await.expect("they watch");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cameras_and_viewers_notice_neither_an_upgrade_of_their_balancer_nor_drains_behind_it() {
+    let drains = [Role::Ingestion, Role::Distribution].map(|role| (Event::Drain, role));
+    last_hop::nobody_notices_an_upgrade_nor(best_server().await, &drains).await.expect("nobody is cut off");
 }
 
 #[test]

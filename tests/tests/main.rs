@@ -31,9 +31,9 @@ mod soak {
     pub mod election;
     pub mod faults;
     pub mod handovers;
-    pub mod held_cameras;
     pub mod http_api;
     pub mod ingestion_drain;
+    pub mod last_hop;
     pub mod orchestrators;
     pub mod players;
     pub mod prometheus;
@@ -42,7 +42,6 @@ mod soak {
     pub mod renewal;
     pub mod replacement;
     pub mod resume;
-    pub mod rtsp_viewers;
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;

@@ -4,13 +4,15 @@ use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use mtxfleet_tests::lab::agent::{Api, client};
 use mtxfleet_tests::lab::camera::{Camera, CameraKind};
+use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
 use mtxfleet_tests::lab::node::Settings;
 use mtxfleet_tests::lab::operator::mtxfleet;
 use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::lab::{self, Lab};
-use mtxfleet_tests::notes;
-use mtxfleet_tests::server_binary::ServerKind;
+use mtxfleet_tests::publisher::{Media, Publisher};
 use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsReport, SettingsVersion, SettingsView};
+
+const VIDEO: Media = Media { media: "video", payload_type: 96, rtpmap: Some("H264/90000"), fmtp: Some("packetization-mode=1") };
 
 /// What each node says of its own settings.
 async fn reports(lab: &Lab) -> Result<Vec<SettingsReport>> {
@@ -74,11 +76,17 @@ async fn a_user_of_one_node_is_one_of_all_and_changes_made_at_once_end_alike_eve
     let _gate = Camera::start("gate1", CameraKind::H264, &to(&format!("{login}@")), &lab.logs()).expect("it starts");
     let _stranger = Camera::start("gate2", CameraKind::H264, &to(""), &lab.logs()).expect("it starts");
     wait_for("the camera with a login", PATIENCE, async || has_camera(&lab, "gate1").await).await.expect("it may");
-    if lab.server.kind == ServerKind::StandIn {
-        notes::skipped("a camera without a login at a closed fleet", "the stand-in asks nobody about logins");
-    } else {
-        has_camera(&lab, "gate2").await.expect_err("it has no login");
-    }
+    has_camera(&lab, "gate2").await.expect_err("it has no login");
+    // A balancer sees whom nodes refuse.
+    let balancer = FleetBalancer::start("lb-1", &lab, &[lab.nodes[0].id.clone()]).await.expect("it starts");
+    wait_for("the verdict to name the camera without a login", PATIENCE, async || {
+        ensure!(Publisher::start(balancer.ingest, "gate3", &[VIDEO]).await.is_err(), "it is let in");
+        let (_, said) = mtxfleet(first.token(), &["status", "--agent", &first.url]).await?;
+        ensure!(said.contains("gate3 (127.0.0.1 wants to publish it without a login)"), "{said}");
+        Ok(())
+    })
+    .await
+    .expect("it is told");
 
     // One node is away, and two others change the same version at the same moment.
     lab.nodes[2].agent.process.kill();

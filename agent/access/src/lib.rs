@@ -14,14 +14,13 @@
 pub mod fuzzing;
 mod jwt;
 pub mod password;
-mod refusals;
 mod rules;
 mod server;
 pub mod settings;
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use mtxfleet_node::verdict::kinds;
@@ -29,11 +28,12 @@ use mtxfleet_platform::figures;
 use mtxfleet_platform::figures::Collector;
 use mtxfleet_platform::trouble::{Finder, Trouble};
 use mtxfleet_settings::Credentials;
-use mtxfleet_wire::NodeId;
+use mtxfleet_wire::{Attempt, Mono, NodeId, Refusals};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use url::Url;
 
 use self::rules::User;
@@ -90,7 +90,8 @@ pub struct Doorman {
     places: Arc<Semaphore>,
     places_here: Arc<Semaphore>,
     counts: Counts,
-    refusals: refusals::Refusals,
+    refusals: Mutex<Refusals>,
+    began: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -125,7 +126,8 @@ impl Doorman {
             places: Arc::new(Semaphore::new(TRIED_AT_ONCE)),
             places_here: Arc::new(Semaphore::new(TRIED_HERE)),
             counts: Counts::default(),
-            refusals: refusals::Refusals::default(),
+            refusals: Mutex::default(),
+            began: Instant::now(),
         })
     }
 
@@ -181,9 +183,17 @@ impl Doorman {
         let count = if allows { &self.counts.allowed } else { &self.counts.refused };
         count.fetch_add(1, Ordering::Relaxed);
         if !is_here {
-            self.refusals.note(question, allows, self.has_user(question));
+            let Question { ip: address, action, path: stream, user, .. } = question;
+            let wrong =
+                (!allows).then(|| if self.has_user(question) { "with a wrong password" } else { "who may not" });
+            let attempt = Attempt { address, publishes: action == "publish", stream, user };
+            self.refusals().note(Mono(self.began.elapsed()), attempt, wrong);
         }
         allows
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, Refusals> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Members read each other's streams; API, metrics and playback are for the agent of the same machine.
@@ -270,7 +280,10 @@ impl Doorman {
             let away = [("http", doorman.http_trouble.lately(AWAY_FOR)), ("jwks", of_tokens)];
             let whys = away.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
             let away = kinds::LOGIN_SERVER_AWAY.found_for(&node, whys);
-            away.into_iter().chain(doorman.refusals.findings()).collect()
+            let refused = doorman.refusals().often(Mono(doorman.began.elapsed())).into_iter();
+            away.into_iter()
+                .chain(refused.map(|refusal| kinds::LOGIN_REFUSED.found(refusal.stream, refusal.why)))
+                .collect()
         })
     }
 

@@ -341,7 +341,7 @@ mod tests {
     #[tokio::test]
     async fn without_redis_an_agent_is_told_of_all_open_streams_in_few_requests() {
         let (tell, mut told) = mpsc::unbounded_channel();
-        let take = move |axum::Json(ToldRecords { records }): axum::Json<ToldRecords>| {
+        let take = move |axum::Json(ToldRecords { records, .. }): axum::Json<ToldRecords>| {
             let _ = tell.send(records.into_iter().map(|record| record.stream.to_string()).collect::<Vec<_>>());
             std::future::ready(())
         };

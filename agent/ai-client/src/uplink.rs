@@ -169,7 +169,9 @@ impl Uplink {
         if is_kept && self.agents_read_there().await {
             return true;
         }
-        let Ok(json) = serde_json::to_string(&ToldRecords { records: records.to_vec() }) else { return false };
+        let Ok(json) = serde_json::to_string(&ToldRecords { records: records.to_vec(), balancer: None }) else {
+            return false;
+        };
         for _ in 0..self.agents.len() {
             match self.by_agent("worker-records", &json).await {
                 Ok(()) => return true,

@@ -34,7 +34,7 @@ pub struct Agents {
     addresses: HashMap<String, SocketAddr>,
 }
 
-fn client() -> reqwest::ClientBuilder {
+pub fn client() -> reqwest::ClientBuilder {
     let client = reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR);
     // The time to connect is shared out among a name's addresses: the first may be of a machine that is gone.
     client.connect_timeout(TIMEOUT / 2).timeout(TIMEOUT)

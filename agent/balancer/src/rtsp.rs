@@ -9,7 +9,7 @@
 //!
 //! The module tree in reading order: `process` is what `mtxfleet balancer` knows of it, `server` the process, and `succession` how
 //! one takes over from another; `gate` decides for each viewer, `nodes` where a connection leads, as `words` of their agents say, `upstream` as whom streams are read;
-//! `link` is a connection to a node, `tls` what ends here; `cameras` are held by `mtxfleet_publish`.
+//! `tls` is what ends here; `cameras` are held by `mtxfleet_publish`; `record` tells agents who is served.
 
 pub mod process;
 
@@ -25,8 +25,8 @@ mod words;
 
 mod upstream;
 
-mod link;
-
 mod tls;
 
 mod cameras;
+
+mod record;

@@ -109,8 +109,10 @@ pub(super) async fn worker_report(app: Shared, headers: HeaderMap, body: Body) -
 
 pub(super) async fn worker_records(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
     app.auth.worker(&headers)?;
-    let told: ToldRecords = parse(&read(body).await?)?;
+    // A balancer names all of its streams.
+    let told: ToldRecords = parse(&read_up_to(body, 4 * BODY).await?)?;
     app.workers.take(told.records);
+    told.balancer.into_iter().for_each(|record| app.workers.take_of_balancer(record));
     Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })).into_response())
 }
 

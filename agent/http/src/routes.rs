@@ -107,7 +107,7 @@ pub(super) fn api() -> Api {
         .get(
             "/v1/workers",
             workers,
-            says("What AI workers say of themselves.")
+            says("What AI workers and balancers say of themselves.")
                 .details(
                     "Gathered from all agents and Redis, once a second at most, however many ask: the 2,000 that \
                      wrote last. `updated` is by this agent's clock from its second look on. 503 when Redis cannot be \
@@ -279,7 +279,7 @@ pub(super) fn api() -> Api {
         .post(
             "/v1/worker-records",
             orders::worker_records,
-            says("Takes what workers that reach no Redis say of themselves.")
+            says("Takes what balancers, and workers that reach no Redis, say of themselves.")
                 .details("Every 3 s. An agent keeps 5,000 records for a minute.")
                 .needs(Login::Worker)
                 .takes::<ToldRecords>()
@@ -415,8 +415,14 @@ async fn workers(app: Shared) -> Result<Response, ApiError> {
         ApiError::unavailable(&format!("workers' figures are in Redis, which cannot be read now: {why}"))
     })?;
     app.answers.workers("/v1/workers", &found, |found| {
-        let FoundWorkers { records, left_out, whole, .. } = found;
-        WorkersView { at: Clock::wall(), workers: records.clone(), left_out: *left_out, whole: *whole }
+        let FoundWorkers { records, left_out, whole, balancers, .. } = found;
+        WorkersView {
+            at: Clock::wall(),
+            workers: records.clone(),
+            left_out: *left_out,
+            whole: *whole,
+            balancers: balancers.clone(),
+        }
     })
 }
 

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_platform::colleague::direct;
 use mtxfleet_registry::RecordsInRedis;
-use mtxfleet_wire::{Liveness, UnixMillis, WorkerRecord, WorkersView, worker_field};
+use mtxfleet_wire::{BalancerRecord, Liveness, UnixMillis, WorkerRecord, WorkersView, worker_field};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -36,6 +36,10 @@ const KEPT: usize = 5_000;
 /// Workers tell theirs every 3 s. One that stopped was closed, or tells another agent.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
+/// Balancers tell theirs every 2 s, each to one agent.
+const BALANCER_KEPT_FOR: Duration = Duration::from_secs(7);
+const BALANCERS_KEPT: usize = 32;
+
 /// What [`WorkerRecords::read`] found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundWorkers {
@@ -50,6 +54,7 @@ pub struct FoundWorkers {
     pub has_unreadable: bool,
     /// Somebody is silent who may have heard others, or nobody takes what workers tell.
     pub is_unsure: bool,
+    pub balancers: Vec<BalancerRecord>,
 }
 
 type Answer = Result<Arc<FoundWorkers>, String>;
@@ -63,6 +68,8 @@ struct Sources {
     redis: Option<RecordsInRedis>,
     /// What workers told this agent, and when.
     told: Mutex<BTreeMap<String, (Instant, WorkerRecord)>>,
+    /// The same of balancers, the oldest first.
+    balancers: Mutex<Vec<(Instant, BalancerRecord)>>,
     fleet: watch::Receiver<Arc<Snapshot>>,
     auth: Arc<Auth>,
     http: reqwest::Client,
@@ -100,8 +107,8 @@ impl WorkerRecords {
     pub fn new(redis: Option<RecordsInRedis>, fleet: watch::Receiver<Arc<Snapshot>>, auth: Arc<Auth>) -> Self {
         // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
         let http = direct().build().unwrap_or_default();
-        let (told, last, spoken) = Default::default();
-        Self(Arc::new(Sources { redis, told, fleet, auth, http, last, spoken }))
+        let (told, balancers, last, spoken) = Default::default();
+        Self(Arc::new(Sources { redis, told, balancers, fleet, auth, http, last, spoken }))
     }
 
     /// Within some seconds; an answer may be a second old.
@@ -131,6 +138,15 @@ impl WorkerRecords {
         self.0.here()
     }
 
+    pub fn take_of_balancer(&self, record: BalancerRecord) {
+        let mut told = self.0.balancers.lock().unwrap_or_else(PoisonError::into_inner);
+        told.retain(|(_, known)| by_process(known, &record).is_ne());
+        if told.len() >= BALANCERS_KEPT {
+            told.remove(0);
+        }
+        told.push((Instant::now(), record));
+    }
+
     /// What a program says of the streams that it reads.
     pub fn take(&self, records: Vec<WorkerRecord>) {
         let now = Instant::now();
@@ -149,7 +165,10 @@ impl Sources {
         let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = told.values().filter(|(at, _)| at.elapsed() < KEPT_FOR);
         let workers = fresh.map(|(_, record)| record.clone()).collect();
-        WorkersView { at: Clock::wall(), workers, left_out: 0, whole: self.auth.takes_reports() }
+        let told = self.balancers.lock().unwrap_or_else(PoisonError::into_inner);
+        let fresh = told.iter().filter(|(at, _)| at.elapsed() < BALANCER_KEPT_FOR);
+        let balancers = fresh.map(|(_, record)| record.clone()).collect();
+        WorkersView { at: Clock::wall(), workers, left_out: 0, whole: self.auth.takes_reports(), balancers }
     }
 
     async fn gather(&self) -> Result<FoundWorkers, String> {
@@ -170,15 +189,20 @@ impl Sources {
         let mut whole = here.whole && answers.iter().all(|view| view.as_ref().is_some_and(|view| view.whole));
         let nobody_takes = !here.whole && !answers.iter().flatten().any(|view| view.whole);
         let mut is_unsure = nobody_takes || answers.iter().any(Option::is_none);
-        let mut records = here.workers;
-        records.extend(answers.into_iter().flatten().flat_map(|view| view.workers));
+        let (mut records, mut balancers) = (here.workers, here.balancers);
+        for view in answers.into_iter().flatten() {
+            records.extend(view.workers);
+            balancers.extend(view.balancers);
+        }
+        balancers.sort_by(|a, b| by_process(a, b).then(b.updated.cmp(&a.updated)));
+        balancers.dedup_by(|a, b| by_process(a, b).is_eq());
         let mut left_out = 0;
         match in_redis {
             Ok((found, more)) => {
                 records.extend(found);
                 left_out = more;
             }
-            Err(why) if records.is_empty() => return Err(why),
+            Err(why) if records.is_empty() && balancers.is_empty() => return Err(why),
             Err(_) => (whole, is_unsure) = (false, true),
         }
         let has_unreadable = left_out > 0;
@@ -194,7 +218,7 @@ impl Sources {
             records.truncate(AT_MOST);
             records.sort_by(by_name);
         }
-        Ok(FoundWorkers { records, left_out, whole, heard, has_unreadable, is_unsure })
+        Ok(FoundWorkers { records, left_out, whole, heard, has_unreadable, is_unsure, balancers })
     }
 
     /// `None` for one that does not answer, or is of a release before and knows of no workers.
@@ -203,6 +227,10 @@ impl Sources {
         let answer = self.http.get(url).timeout(ANSWER_WITHIN).send().await.ok()?.error_for_status().ok()?;
         serde_json::from_slice(&bounded(answer, ANSWER_BYTES).await.ok()?).ok()
     }
+}
+
+fn by_process(a: &BalancerRecord, b: &BalancerRecord) -> std::cmp::Ordering {
+    (&a.balancer, a.process).cmp(&(&b.balancer, b.process))
 }
 
 fn by_name(a: &WorkerRecord, b: &WorkerRecord) -> std::cmp::Ordering {

@@ -1,8 +1,8 @@
 //! Which node takes a camera: the same one at every balancer, unless that has more than its share. No I/O.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::cmp::Reverse;
 
-use mtxfleet_wire::NodeId;
+use mtxfleet_wire::{NodeId, rendezvous_score};
 
 use crate::Node;
 
@@ -13,13 +13,11 @@ const OVER_SHARE: f64 = 1.25;
 pub fn ranked(nodes: &[Node], path: &str, load: impl Fn(&NodeId) -> usize) -> Vec<Node> {
     let mut open: Vec<&Node> = nodes.iter().filter(|node| node.is_open).collect();
     let all: usize = open.iter().map(|node| load(&node.id)).sum();
-    let share = ((all + 1) as f64 * OVER_SHARE / open.len().max(1) as f64).ceil() as usize;
-    let weight = |node: &Node| {
-        let mut hasher = DefaultHasher::new();
-        (path, node.id.as_str()).hash(&mut hasher);
-        hasher.finish()
-    };
-    open.sort_by_cached_key(|node| (!node.is_alive, load(&node.id) >= share, weight(node)));
+    let weights: f64 = open.iter().map(|node| node.weight).sum();
+    let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * OVER_SHARE;
+    // Positive, so that its bits are in its order.
+    let score = |node: &Node| Reverse(rendezvous_score(path, node.id.as_str(), node.weight).to_bits());
+    open.sort_by_cached_key(|node| (!node.is_alive, is_full(node), score(node)));
     open.into_iter().cloned().collect()
 }
 
@@ -30,10 +28,18 @@ mod tests {
     use super::*;
 
     fn nodes(count: usize) -> Vec<Node> {
-        let id = |number| NodeId::new(format!("ingest-{number}")).unwrap();
-        (0..count)
-            .map(|n| Node { id: id(n), rtsp: ([127, 0, 0, 1], 1).into(), is_open: true, is_alive: true })
-            .collect()
+        (0..count).map(|number| Node::example(number, ([127, 0, 0, 1], 1).into())).collect()
+    }
+
+    #[test]
+    fn nodes_of_other_zones_get_next_to_no_camera_while_those_beside_the_balancer_have_room() {
+        let (mut nodes, mut load) = (nodes(6), BTreeMap::<NodeId, usize>::new());
+        nodes[2..].iter_mut().for_each(|node| node.weight = 1.0);
+        for camera in 0..300 {
+            let best = ranked(&nodes, &format!("cam{camera}"), |node| load.get(node).copied().unwrap_or_default());
+            *load.entry(best[0].id.clone()).or_default() += 1;
+        }
+        assert!(load[&nodes[0].id] + load[&nodes[1].id] >= 290, "{load:?}");
     }
 
     #[test]

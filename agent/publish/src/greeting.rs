@@ -7,13 +7,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connection::{Socket, Splice};
 use mtxfleet_relay::message::{Headers as _, interleaved};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use crate::held;
+use crate::held::{Beginning, Held};
 use crate::publishing::{Connected, Publishing};
 use crate::recipe::{self, Connection, Recipe, next};
 
@@ -33,15 +34,12 @@ struct Said {
     place: Option<OwnedSemaphorePermit>,
 }
 
-pub(crate) async fn serve<S>(
-    publishing: &Arc<Publishing>,
-    mut client: S,
-    address: SocketAddr,
-    mut read: BytesMut,
-) -> io::Result<()>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr) -> io::Result<()> {
+    let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
+        let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
+        splice.run(&publishing.settings.successor).await
+    };
+    let mut read = BytesMut::new();
     // What is no RTSP may be RTSP in HTTP: a node knows.
     let mut message = silent(next(&mut client, &mut read)).await;
     let path = match &message {
@@ -88,6 +86,7 @@ where
             }
         };
         node.note_session(&answer);
+        publishing.settings.logins.answered(address, &request, answer.status());
         if answer.status() == StatusCode::Ok {
             said.note(&request, &answer);
             if *request.method() == Method::Record {
@@ -99,8 +98,9 @@ where
                 };
                 let send_proxy = publishing.settings.send_proxy;
                 let recipe = Recipe { client: address, send_proxy, announce, setups: said.setups, record: request };
-                let beginning = held::Beginning { recipe, connection: node, connected, read, place: said.place };
-                return held::serve(publishing, client, beginning).await;
+                let beginning =
+                    Beginning { camera: client, read, recipe, connection: node, connected, place: said.place };
+                return Held::new(publishing, beginning).run().await;
             }
         }
         message = loop {
@@ -147,7 +147,7 @@ async fn silent<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T> 
 /// The first node that can be reached.
 async fn reach(publishing: &Arc<Publishing>, path: &str, client: SocketAddr) -> Option<(Connection, Connected)> {
     for node in publishing.ranked(path) {
-        match recipe::connect(node.rtsp, client, publishing.settings.send_proxy).await {
+        match recipe::connect(&node, client, publishing.settings.send_proxy).await {
             Ok(connection) => {
                 let connected = publishing.connected(&node.id);
                 return Some((connection, connected));
@@ -156,18 +156,4 @@ async fn reach(publishing: &Arc<Publishing>, path: &str, client: SocketAddr) -> 
         }
     }
     None
-}
-
-/// Passes everything on, first what was read already.
-async fn splice(
-    mut client: impl AsyncRead + AsyncWrite + Unpin,
-    mut node: Connection,
-    read: &[&[u8]],
-) -> io::Result<()> {
-    client.write_all(&node.read).await?;
-    for bytes in read {
-        node.socket.write_all(bytes).await?;
-    }
-    copy_bidirectional(&mut client, &mut node.socket).await?;
-    Ok(())
 }

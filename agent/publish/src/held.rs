@@ -1,19 +1,25 @@
 //! One camera that publishes: its packets go into the ring, and from there to its node, or to two of them.
 
+mod succession;
+
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+use mtxfleet_connection::{Call, Socket};
 use mtxfleet_relay::message::parse;
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf};
+pub(crate) use succession::take_over;
+use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::leg::{Leg, Said};
 use crate::plan::{Failed, Left, LegId, Order, Plan, Why};
@@ -47,6 +53,7 @@ const MOST_ANSWERS: usize = 16 * 1024;
 
 /// What is known when a camera begins to record.
 pub(crate) struct Beginning {
+    pub camera: Socket,
     pub recipe: Recipe,
     pub connection: Connection,
     pub connected: Connected,
@@ -55,13 +62,12 @@ pub(crate) struct Beginning {
     pub place: Option<OwnedSemaphorePermit>,
 }
 
-struct Held<S> {
+pub(crate) struct Held {
     publishing: Arc<Publishing>,
     recipe: Arc<Recipe>,
     path: String,
     session: Option<String>,
-    from_camera: ReadHalf<S>,
-    to_camera: WriteHalf<S>,
+    camera: Socket,
     read: BytesMut,
     answers: BytesMut,
     video: Option<Video>,
@@ -70,6 +76,7 @@ struct Held<S> {
     legs: Vec<(Leg, Connected)>,
     tasks: JoinSet<(LegId, Done)>,
     place: Place,
+    _among_the_most: Option<OwnedSemaphorePermit>,
     /// When the packets came that the last node may not have passed on.
     wanted: Option<Mono>,
     /// When the camera went.
@@ -79,43 +86,39 @@ struct Held<S> {
 enum Done {
     Opened(NodeId, Result<Connection, Failed>),
     Left(Left),
+    /// The successor, for the time that this says.
+    Called(Call, u32),
 }
 
-pub(crate) async fn serve<S>(publishing: &Arc<Publishing>, camera: S, beginning: Beginning) -> io::Result<()>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let Beginning { recipe, connection, connected, read, place: _place } = beginning;
-    let (now, node) = (publishing.now(), connected.node().clone());
-    let path = recipe::path(&recipe.announce).to_owned();
-    let place = publishing.hold(Camera { path: path.clone(), client: recipe.client, nodes: vec![node.clone()] });
-    tracing::info!(path, client = %recipe.client, %node, "a camera publishes");
-    let url = recipe.url().to_owned();
-    let (from_camera, to_camera) = tokio::io::split(camera);
-    let ring = Ring::new(MOST_BYTES);
-    let held = Held {
-        publishing: Arc::clone(publishing),
-        path,
-        session: connection.session.clone(),
-        from_camera,
-        to_camera,
-        read,
-        answers: BytesMut::new(),
-        video: Video::new(recipe.announce.body(), &recipe.setups),
-        recipe: Arc::new(recipe),
-        plan: Plan::new(node.clone(), now),
-        legs: vec![(Leg::new(0, (node, &url), connection, (&ring, Start::default()), now), connected)],
-        ring,
-        tasks: JoinSet::new(),
-        place,
-        wanted: None,
-        gone: None,
-    };
-    held.run().await
-}
+impl Held {
+    pub(crate) fn new(publishing: &Arc<Publishing>, beginning: Beginning) -> Self {
+        let Beginning { camera, recipe, connection, connected, read, place } = beginning;
+        let (now, node) = (publishing.now(), connected.node().clone());
+        let path = recipe::path(&recipe.announce).to_owned();
+        tracing::info!(path, client = %recipe.client, %node, "a camera publishes");
+        let ring = Ring::new(MOST_BYTES);
+        Self {
+            publishing: Arc::clone(publishing),
+            place: publishing.hold(Camera { path: path.clone(), client: recipe.client, nodes: vec![node.clone()] }),
+            _among_the_most: place,
+            path,
+            session: connection.session.clone(),
+            camera,
+            read,
+            answers: BytesMut::new(),
+            video: Video::new(recipe.announce.body(), &recipe.setups),
+            plan: Plan::new(node.clone(), now),
+            legs: vec![(Leg::new(0, (node, recipe.url()), connection, (&ring, Start::default()), now), connected)],
+            recipe: Arc::new(recipe),
+            ring,
+            tasks: JoinSet::new(),
+            wanted: None,
+            gone: None,
+        }
+    }
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
-    async fn run(mut self) -> io::Result<()> {
+    pub(crate) async fn run(mut self) -> io::Result<()> {
+        self.call_successor(0);
         let mut nodes = self.publishing.settings.nodes.clone();
         let mut looks = interval(LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -131,8 +134,20 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
                 };
                 legs.iter_mut().enumerate().find_map(ready).map_or(Poll::Pending, Poll::Ready)
             });
+            let (camera, read, answers) = (&mut self.camera, &mut self.read, &mut self.answers);
+            let (mut camera, is_there) = (Pin::new(camera), self.gone.is_none());
+            let exchange = std::future::poll_fn(|cx| {
+                while !answers.is_empty()
+                    && let Poll::Ready(written) = poll_write_buf(camera.as_mut(), cx, answers)
+                {
+                    if !matches!(written, Ok(1..)) {
+                        answers.clear();
+                    }
+                }
+                if is_there { poll_read_buf(camera.as_mut(), cx, read) } else { Poll::Pending }
+            });
             tokio::select! {
-                read = self.from_camera.read_buf(&mut self.read), if self.gone.is_none() => {
+                read = exchange => {
                     let is_over = match read {
                         Ok(0) | Err(_) => true,
                         Ok(_) => self.take()?,
@@ -146,13 +161,17 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
                     self.send();
                 }
                 (index, said) = said => self.hear(index, said),
-                Some(Ok((id, done))) = self.tasks.join_next() => self.done(id, done),
-                written = self.to_camera.write_buf(&mut self.answers), if !self.answers.is_empty() => {
-                    if written.is_err() {
-                        self.answers.clear();
-                    }
-                    continue;
-                }
+                Some(Ok((id, done))) = self.tasks.join_next() => match done {
+                    Done::Opened(node, opened) => self.opened(id, node, opened),
+                    Done::Left(left) => self.plan.closed(id, left, self.publishing.now()),
+                    Done::Called(call, tries) => match self.give(call).await {
+                        Ok(()) => return Ok(()),
+                        Err(error) => {
+                            tracing::info!(path = self.path, %error, "a camera stays with this process for now");
+                            self.call_successor(tries + 1);
+                        }
+                    },
+                },
                 () = self.place.superseded.cancelled() => break "another one publishes".to_owned(),
                 Ok(()) = nodes.changed() => {}
                 _ = looks.tick() => self.send(),
@@ -171,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
         };
         tracing::info!(path = self.path, client = %self.recipe.client, why, "a camera publishes no more");
         // The answer to its last word.
-        _ = timeout(LOOKED_EVERY, self.to_camera.write_all(&self.answers)).await;
+        _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
         Ok(())
     }
 
@@ -179,23 +198,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
     fn take(&mut self) -> io::Result<bool> {
         let mut is_over = false;
         loop {
-            let mut length = 0;
-            while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
-                && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
-            {
-                let next = 4 + packet.len();
-                let Seen { begins, is_keyframe } =
-                    self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
-                if begins {
-                    self.keep(std::mem::take(&mut length));
-                    self.ring.begin_frame(self.publishing.now());
-                }
-                if is_keyframe {
-                    self.ring.mark_keyframe();
-                }
-                length += next;
-            }
-            self.keep(length);
+            self.keep_packets(self.publishing.now());
             if matches!(self.read.first(), None | Some(b'$')) {
                 break;
             }
@@ -213,10 +216,30 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
         Ok(is_over)
     }
 
-    /// So much of what was read, whole packets.
-    fn keep(&mut self, length: usize) {
+    /// Whole packets with which what was read begins, and which came then.
+    fn keep_packets(&mut self, came: Mono) {
+        let mut length = 0;
+        while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
+            && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        {
+            let next = 4 + packet.len();
+            let Seen { begins, is_keyframe } =
+                self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
+            if begins {
+                self.keep(came, std::mem::take(&mut length));
+                self.ring.begin_frame(came);
+            }
+            if is_keyframe {
+                self.ring.mark_keyframe();
+            }
+            length += next;
+        }
+        self.keep(came, length);
+    }
+
+    fn keep(&mut self, came: Mono, length: usize) {
         if length > 0 {
-            self.ring.push(self.publishing.now(), self.read.split_to(length).freeze());
+            self.ring.push(came, self.read.split_to(length).freeze());
         }
     }
 
@@ -280,7 +303,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
                 let recipe = Arc::clone(&self.recipe);
                 self.tasks.spawn(async move {
                     let left = match node {
-                        Some(node) => recipe.left(node.rtsp).await,
+                        Some(node) => recipe.left(&node).await,
                         None => Left::Gone,
                     };
                     (leg.id, Done::Left(left))
@@ -296,12 +319,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
         Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
     }
 
-    fn done(&mut self, id: LegId, done: Done) {
+    fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, Failed>) {
         let now = self.publishing.now();
-        let (node, opened) = match done {
-            Done::Left(left) => return self.plan.closed(id, left, now),
-            Done::Opened(node, opened) => (node, opened),
-        };
         let connection = match opened {
             Ok(connection) => connection,
             Err(why) => {
@@ -347,7 +366,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Held<S> {
     fn open(&mut self, id: LegId, node: Node) {
         let recipe = Arc::clone(&self.recipe);
         self.tasks.spawn(async move {
-            let opened = timeout(crate::plan::OPENS_WITHIN, recipe.repeat(node.rtsp)).await;
+            let opened = timeout(crate::plan::OPENS_WITHIN, recipe.repeat(&node)).await;
             let opened = opened.unwrap_or_else(|_| Err(Failed::Unreachable("it does not answer".to_owned())));
             (id, Done::Opened(node.id, opened))
         });

@@ -2,14 +2,16 @@
 //! answered in order. The kernel would take megabytes for a server that is frozen.
 
 use std::io;
-use std::task::{Context, Poll, ready};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use mtxfleet_relay::message::parse;
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::Message;
-use tokio::net::TcpStream;
+use tokio::io::AsyncWrite as _;
+use tokio_util::io::poll_read_buf;
 
 use crate::plan::LegId;
 use crate::recipe::Connection;
@@ -40,8 +42,7 @@ pub(crate) enum Said {
 pub(crate) struct Leg {
     pub id: LegId,
     pub node: NodeId,
-    socket: TcpStream,
-    read: BytesMut,
+    pub connection: Connection,
     question: Bytes,
     /// To be written before anything else: a question, or the rest of packets that are kept no more.
     first: Bytes,
@@ -69,13 +70,12 @@ impl Leg {
         (ring, Start { at, first }): (&Ring, Start),
         now: Mono,
     ) -> Self {
-        let session = connection.session.map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
+        let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
         let question = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
         Self {
             id,
             node,
-            socket: connection.socket,
-            read: connection.read,
+            connection,
             question: question.into(),
             first,
             next: at,
@@ -98,6 +98,16 @@ impl Leg {
         self.has_read >= ring.end()
     }
 
+    /// From the process before this one.
+    pub(crate) const fn has_all_of(&mut self, ring: &Ring) {
+        (self.next, self.has_read) = (ring.end(), ring.end());
+    }
+
+    /// It was given all that there is, and owes no answer.
+    pub(crate) fn is_level(&self, ring: &Ring) -> bool {
+        self.first.is_empty() && self.next == ring.end() && self.asked.is_none()
+    }
+
     /// It is asked as soon as it has everything.
     pub(crate) fn hurry(&mut self) {
         self.asked_at = Mono::default();
@@ -109,8 +119,12 @@ impl Leg {
         since.is_some_and(|since| now.since(since) >= patience)
     }
 
-    /// Writes what it takes at once.
+    /// Writes what it takes at once. The rest is for [`Self::poll`].
     pub(crate) fn send(&mut self, ring: &Ring, now: Mono) -> io::Result<()> {
+        self.write(&mut Context::from_waker(Waker::noop()), ring, now)
+    }
+
+    fn write(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> io::Result<()> {
         loop {
             if self.first.is_empty() && self.next < ring.begin() {
                 // It goes on at a keyframe, as a reader that is too slow does.
@@ -122,28 +136,29 @@ impl Leg {
                 (self.asked, self.asked_at) = (Some((self.next, now)), now);
                 self.first = self.question.clone();
             }
-            let is_first = !self.first.is_empty();
+            let (is_first, has_more) = (!self.first.is_empty(), self.next < ring.end());
+            let socket = Pin::new(&mut self.connection.socket);
             let written = if is_first {
-                self.socket.try_write(&self.first)
-            } else if self.next < ring.end() {
-                self.socket.try_write_vectored(&ring.pieces(self.next).collect::<Vec<_>>())
+                socket.poll_write(cx, &self.first)
+            } else if has_more {
+                socket.poll_write_vectored(cx, &ring.pieces(self.next).collect::<Vec<_>>())
             } else {
+                socket.poll_flush(cx).map_ok(|()| 0)
+            };
+            let Poll::Ready(written) = written? else {
+                self.full_since.get_or_insert(now);
                 return Ok(());
             };
-            match written {
-                Ok(written) if is_first => self.first.advance(written),
-                Ok(written) => {
-                    self.next += written as u64;
-                    self.first = ring.rest(self.next);
-                    self.next += self.first.len() as u64;
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.full_since.get_or_insert(now);
-                    return Ok(());
-                }
-                Err(error) => return Err(error),
-            }
             self.full_since = None;
+            if is_first {
+                self.first.advance(written);
+            } else if has_more {
+                self.next += written as u64;
+                self.first = ring.rest(self.next);
+                self.next += self.first.len() as u64;
+            } else {
+                return Ok(());
+            }
         }
     }
 
@@ -154,12 +169,10 @@ impl Leg {
 
     /// Waits until the node says something, or takes more.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> Poll<Said> {
-        while self.full_since.is_some()
-            && let Poll::Ready(ready) = self.socket.poll_write_ready(cx)
+        if self.full_since.is_some()
+            && let Err(error) = self.write(cx, ring, now)
         {
-            if let Err(error) = ready.and_then(|()| self.send(ring, now)) {
-                return Poll::Ready(Said::Closed(error.to_string()));
-            }
+            return Poll::Ready(Said::Closed(error.to_string()));
         }
         loop {
             match self.cut() {
@@ -167,24 +180,19 @@ impl Leg {
                 Ok(None) => {}
                 Err(error) => return Poll::Ready(Said::Closed(error.to_string())),
             }
-            self.read.reserve(4096);
-            let read = match ready!(self.socket.poll_read_ready(cx)) {
-                Ok(()) => self.socket.try_read_buf(&mut self.read),
-                Err(error) => Err(error),
-            };
-            match read {
+            let Connection { socket, read, .. } = &mut self.connection;
+            read.reserve(4096);
+            match ready!(poll_read_buf(Pin::new(socket), cx, read)) {
                 Ok(0) => return Poll::Ready(Said::Closed("closed by the node".to_owned())),
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
-                    return Poll::Ready(Said::Closed(error.to_string()));
-                }
-                _ => {}
+                Ok(_) => {}
+                Err(error) => return Poll::Ready(Said::Closed(error.to_string())),
             }
         }
     }
 
     fn cut(&mut self) -> io::Result<Option<Said>> {
-        while let Some((message, length)) = parse(&self.read)? {
-            let bytes = self.read.split_to(length);
+        while let Some((message, length)) = parse(&self.connection.read)? {
+            let bytes = self.connection.read.split_to(length);
             match message {
                 Message::Data(_) => return Ok(Some(Said::Data(bytes.freeze()))),
                 Message::Response(_) => {

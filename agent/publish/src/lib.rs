@@ -13,7 +13,8 @@
 //!
 //! The module tree in reading order: `publishing` is the outside, `greeting` a connection until it is known what it is, `held` a camera
 //! that publishes, by `plan`, which decides; `leg` is one node's side of it, `recipe` how that begins, `ring` what is kept, from a
-//! keyframe on (`video`) or with a copy of the last one (`bridge`); `choice` ranks nodes; `proxy` tells them who connects.
+//! keyframe on (`video`) or with a copy of the last one (`bridge`); `choice` ranks nodes. `held/succession` hands a camera to the
+//! process that has taken over.
 
 mod publishing;
 
@@ -34,7 +35,5 @@ mod bridge;
 mod video;
 
 mod choice;
-
-mod proxy;
 
 pub use publishing::{Camera, Node, Publishing, Settings, Status};

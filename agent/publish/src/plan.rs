@@ -32,7 +32,7 @@ const DRAINS_FOR: Duration = Duration::from_secs(300);
 
 pub type LegId = u64;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum Order {
     Open(LegId, Node),
     Close(LegId),
@@ -111,6 +111,12 @@ impl Plan {
 
     fn newest(&self) -> Option<&Leg> {
         self.legs.iter().filter(|leg| leg.records).max_by_key(|leg| (leg.since, leg.id))
+    }
+
+    /// It is at one node, and on its way to no other.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        matches!(&self.legs[..], [leg] if leg.records)
     }
 
     /// Where it is published.

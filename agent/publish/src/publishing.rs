@@ -5,22 +5,25 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::BytesMut;
+use mtxfleet_connection::{Call, Logins, Socket, Successor};
 use mtxfleet_wire::{Mono, NodeId};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::choice;
-use crate::greeting;
 use crate::plan::Plan;
+use crate::ring::KEPT_FOR;
+use crate::{choice, greeting, held};
 
 /// An ingestion node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Node {
     pub id: NodeId,
     pub rtsp: SocketAddr,
+    /// It speaks nothing else.
+    pub tls: bool,
+    /// Its share of new cameras, above 0.
+    pub weight: f64,
     /// It takes new cameras.
     pub is_open: bool,
     /// It was heard lately.
@@ -34,6 +37,8 @@ pub struct Settings {
     pub send_proxy: bool,
     /// Held at a time. More are refused with 503.
     pub max_cameras: usize,
+    pub successor: Successor,
+    pub logins: Logins,
 }
 
 /// A camera that is held.
@@ -96,14 +101,20 @@ impl Publishing {
         Arc::new(Self { settings, places, sums, began, held })
     }
 
-    /// Serves a connection until it ends; `read` are its first bytes, which were read already.
-    pub async fn serve<S>(self: Arc<Self>, socket: S, client: SocketAddr, read: BytesMut)
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
-        if let Err(error) = greeting::serve(&self, socket, client, read).await {
-            tracing::debug!(%client, %error, "a connection has ended");
-        }
+    /// Serves a connection until it ends, or the successor has it.
+    ///
+    /// # Errors
+    /// When it breaks.
+    pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr) -> std::io::Result<()> {
+        greeting::serve(self, socket, client).await
+    }
+
+    /// The same for a camera that the process before this one has held.
+    ///
+    /// # Errors
+    /// When it stays there, or its connection breaks.
+    pub async fn take_over(self: &Arc<Self>, call: Call) -> std::io::Result<()> {
+        held::take_over(self, call).await
     }
 
     #[must_use]
@@ -115,8 +126,13 @@ impl Publishing {
         Status { cameras, moved, rescued, passed_on, refused, lost_bytes }
     }
 
+    /// Begins late enough for what the process before this one has kept.
     pub(crate) fn now(&self) -> Mono {
-        Mono(self.began.elapsed())
+        Mono(self.began.elapsed() + 2 * KEPT_FOR)
+    }
+
+    pub(crate) fn holds(&self, path: &str) -> bool {
+        self.held().cameras.values().any(|(camera, _)| camera.path == path)
     }
 
     /// Nodes that take new cameras, the best for this path first.

@@ -5,17 +5,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use mtxfleet_connection::Socket;
 use mtxfleet_relay::message::{Headers as _, parse};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::Node;
 use crate::plan::{Failed, Left};
-use crate::proxy;
-
-/// A machine that is gone does not answer at all.
-const CONNECTS_WITHIN: Duration = Duration::from_secs(1);
 
 /// MediaMTX answers a wrong login after 2 s.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -34,19 +31,14 @@ pub(crate) struct Recipe {
 /// A connection to a node, and what was read of it and belongs to nobody yet.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    pub socket: TcpStream,
+    pub socket: Socket,
     pub read: BytesMut,
     /// As the node named it.
     pub session: Option<String>,
 }
 
-pub(crate) async fn connect(node: SocketAddr, client: SocketAddr, send_proxy: bool) -> io::Result<Connection> {
-    let mut socket = timeout(CONNECTS_WITHIN, TcpStream::connect(node)).await??;
-    // Packets are small, and readers want them now.
-    socket.set_nodelay(true)?;
-    if send_proxy {
-        socket.write_all(&proxy::header(client, node)).await?;
-    }
+pub(crate) async fn connect(node: &Node, client: SocketAddr, send_proxy: bool) -> io::Result<Connection> {
+    let socket = mtxfleet_connection::node::open(node.rtsp, node.tls, send_proxy.then_some(client)).await?;
     Ok(Connection { socket, read: BytesMut::new(), session: None })
 }
 
@@ -57,7 +49,7 @@ impl Recipe {
     }
 
     /// Publishes at another node. Not bounded in time.
-    pub(crate) async fn repeat(&self, node: SocketAddr) -> Result<Connection, Failed> {
+    pub(crate) async fn repeat(&self, node: &Node) -> Result<Connection, Failed> {
         let away = |error: io::Error| Failed::Unreachable(error.to_string());
         let mut connection = connect(node, self.client, self.send_proxy).await.map_err(away)?;
         let requests =
@@ -78,7 +70,7 @@ impl Recipe {
     }
 
     /// What is at a node that has closed the camera's connection. Who may publish may not be told who else does.
-    pub(crate) async fn left(&self, node: SocketAddr) -> Left {
+    pub(crate) async fn left(&self, node: &Node) -> Left {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
@@ -96,10 +88,7 @@ impl Recipe {
 
 impl Connection {
     async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>> {
-        let mut bytes = Vec::new();
-        // Writing to memory does not fail.
-        _ = request.write(&mut bytes);
-        self.socket.write_all(&bytes).await?;
+        self.socket.write_all(&bytes(request)).await?;
         loop {
             let (message, _) = next(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             if let Message::Response(answer) = message {
@@ -129,6 +118,13 @@ pub(crate) async fn next(
             return Ok(None);
         }
     }
+}
+
+pub(crate) fn bytes(request: &Request<Vec<u8>>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // Writing to memory does not fail.
+    _ = request.write(&mut bytes);
+    bytes
 }
 
 /// The path that a request names, without its query.

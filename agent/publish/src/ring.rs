@@ -135,6 +135,11 @@ impl Ring {
         self.chunks.get(self.around(at)).map(|chunk| chunk.came)
     }
 
+    /// All that is kept, as it came.
+    pub fn chunks(&self) -> impl Iterator<Item = (Mono, &[u8])> {
+        self.chunks.iter().map(|chunk| (chunk.came, &chunk.bytes[..]))
+    }
+
     /// What lies behind this place, in pieces.
     pub fn pieces(&self, from: u64) -> impl Iterator<Item = IoSlice<'_>> {
         self.chunks.range(self.around(from)..).take(PIECES).map(move |chunk| IoSlice::new(chunk.behind(from)))

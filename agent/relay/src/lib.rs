@@ -21,7 +21,8 @@
 //!
 //! The module tree in reading order: `relay`, `source` and `shared` are the outside; `streams` opens and closes upstreams; `channel` hands frames
 //! to readers, numbered by `packet`; `session` is one connection, with `message`, `sdp`, `writer`, and `line`, which is what waits for it (`unread` is what it has and did not read);
-//! `metrics` is the page of figures.
+//! `session/succession` hands a reader to the process that has taken over, which goes on with his numbers (`shift`); `metrics` is the page
+//! of figures.
 
 mod relay;
 
@@ -38,6 +39,8 @@ mod packet;
 mod session;
 
 pub mod message;
+
+mod shift;
 
 mod sdp;
 

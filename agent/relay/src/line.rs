@@ -26,6 +26,11 @@ impl Line {
         Self { queue, counters, newest: latest.map(Newest::new), messages: VecDeque::new() }
     }
 
+    /// These come first.
+    pub(crate) fn after(self, messages: VecDeque<Outgoing>) -> Self {
+        Self { messages, ..self }
+    }
+
     /// `None` when the queue is closed and nothing waits. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<Outgoing> {
         loop {

@@ -38,6 +38,12 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         MessageReader { from, buffer: read }
     }
 
+    /// What was read of the next message.
+    #[must_use]
+    pub fn read(&self) -> &[u8] {
+        &self.buffer
+    }
+
     /// The next message; `None` at the end of the stream. May be dropped and called again without loss.
     ///
     /// # Errors

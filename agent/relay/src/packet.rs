@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// From 1900, where NTP begins, to 1970, in seconds.
 const NTP_TO_UNIX: u64 = 2_208_988_800;
 
-const RTP_HEADER: usize = 12;
+pub(crate) const RTP_HEADER: usize = 12;
 
 /// A sender report without report blocks.
 pub(crate) const REPORT: usize = 28;

@@ -7,6 +7,8 @@
 //! TEARDOWN, a closed connection, the end of the upstream, and silence before PLAY end it from every state. A request
 //! that does not fit the state is answered so and changes nothing; what is no RTSP is answered 400, and ends it.
 
+mod succession;
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,16 +19,17 @@ use bytes::BytesMut;
 use mtxfleet_wire::StreamName;
 use rtsp_types::{HeaderName, Method, Request, Response, StatusCode, Url, Version, headers};
 use socket2::SockRef;
+pub(crate) use succession::Movable;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::channel::{Channel, Counters, QUEUE_ITEMS, Reader};
 use crate::message::{Headers as _, Incoming, MessageReader, interleaved};
 use crate::streams::{JoinError, Lease, Streams};
 use crate::unread::Unread;
-use crate::writer::{self, Outgoing};
+use crate::writer::{self, Before, Outgoing};
 
 /// A connection that does not play, and says nothing for this long, is closed. Told to clients, who keep the session
 /// alive more often. One that plays lives as long as it takes packets.
@@ -54,43 +57,65 @@ pub(crate) async fn serve(streams: Arc<Streams>, socket: TcpStream, read_already
     let latest = streams.latest().zip(ends).map(|(latest, (own, peer))| (latest, Unread::new(own, peer)));
     let (read, write) = socket.into_split();
     let peer = ends.map(|(_, peer)| peer);
-    serve_as(streams, None, MessageReader::after(read_already, read), write, peer, latest).await;
+    Opened::new(streams, None).serve(MessageReader::after(read_already, read), write, peer, latest, None).await;
 }
 
-/// The same for who may read `lease` alone, if there is one.
-pub(crate) async fn serve_as(
-    streams: Arc<Streams>,
-    lease: Option<Lease>,
-    reader: MessageReader<impl AsyncRead + Unpin>,
-    write: impl AsyncWrite + Unpin + Send + 'static,
-    peer: Option<SocketAddr>,
-    latest: Option<(Duration, Unread)>,
-) {
-    let ending = streams.ending();
-    let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
-    let counters = Arc::<Counters>::default();
-    let mut writer = tokio::spawn(writer::write_all(write, outgoing, Arc::clone(&counters), latest));
-    let mut session = Session::new(streams, queue, Arc::clone(&counters), lease);
-    let (why, at_once) = tokio::select! {
-        end = session.run(reader) => (end.to_string(), matches!(end, End::UpstreamEnded)),
-        () = ending.cancelled() => (End::UpstreamEnded.to_string(), true),
-        failed = &mut writer => (failed.map_or_else(|e| e.to_string(), |done| match done {
-            Ok(()) => "closed".to_owned(),
-            Err(error) => error.to_string(),
-        }), true),
-    };
-    let stream = session.lease.as_ref().map(|lease| lease.stream.to_string());
-    drop(session);
-    // The queue is dropped: the writer sends what is left, and closes. A reader that takes it drop by drop is not waited for.
-    if !at_once && !writer.is_finished() {
-        tokio::select! {
-            _ = timeout(LAST_BYTES, &mut writer) => {}
-            () = ending.cancelled() => {}
-        }
+/// A session, and what waits for its reader.
+pub(crate) struct Opened {
+    session: Session,
+    outgoing: mpsc::Receiver<Outgoing>,
+    before: Before,
+}
+
+impl Opened {
+    /// Who has a lease may read no other stream.
+    pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
+        let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
+        let (id, is_bound, counters) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some(), Arc::default());
+        let session = Session { streams, queue, counters, id, lease, is_bound, channels: Vec::new(), playing: None };
+        Self { session, outgoing, before: Before::default() }
     }
-    writer.abort();
-    let (packets, discarded) = (counters.packets.load(Relaxed), counters.discarded.load(Relaxed));
-    tracing::info!(?peer, stream, why, packets, discarded, "a reader has left");
+
+    /// Until the connection ends, or another process has it.
+    pub(crate) async fn serve(
+        self,
+        reader: MessageReader<impl AsyncRead + Unpin>,
+        write: impl AsyncWrite + Unpin + Send + 'static,
+        peer: Option<SocketAddr>,
+        latest: Option<(Duration, Unread)>,
+        movable: Option<Movable>,
+    ) {
+        let Self { mut session, outgoing, before } = self;
+        let (ending, counters) = (session.streams.ending(), Arc::clone(&session.counters));
+        let mut writer = tokio::spawn(writer::write_all(write, outgoing, Arc::clone(&counters), latest, before));
+        let (why, at_once) = tokio::select! {
+            end = session.run(reader, movable) => match end {
+                End::Moved(_pause) => {
+                    // Before it goes on, and without its last word to the socket.
+                    writer.abort();
+                    return drop(writer.await);
+                }
+                end => (end.to_string(), matches!(end, End::UpstreamEnded)),
+            },
+            () = ending.cancelled() => (End::UpstreamEnded.to_string(), true),
+            failed = &mut writer => (failed.map_or_else(|e| e.to_string(), |done| match done {
+                Ok(()) => "closed".to_owned(),
+                Err(error) => error.to_string(),
+            }), true),
+        };
+        let stream = session.lease.as_ref().map(|lease| lease.stream.to_string());
+        drop(session);
+        // The queue is dropped: the writer sends what is left, and closes. A reader that takes it drop by drop is not waited for.
+        if !at_once && !writer.is_finished() {
+            tokio::select! {
+                _ = timeout(LAST_BYTES, &mut writer) => {}
+                () = ending.cancelled() => {}
+            }
+        }
+        writer.abort();
+        let (packets, discarded) = (counters.packets.load(Relaxed), counters.discarded.load(Relaxed));
+        tracing::info!(?peer, stream, why, packets, discarded, "a reader has left");
+    }
 }
 
 /// Why a connection is over.
@@ -106,6 +131,9 @@ enum End {
     UpstreamEnded,
     #[error("{0} answered {1}")]
     Answered(String, u16),
+    /// With what keeps its writer still.
+    #[error("another process serves it")]
+    Moved(oneshot::Sender<()>),
 }
 
 struct Session {
@@ -165,25 +193,32 @@ impl Answer {
 }
 
 impl Session {
-    fn new(
-        streams: Arc<Streams>,
-        queue: mpsc::Sender<Outgoing>,
-        counters: Arc<Counters>,
-        lease: Option<Lease>,
-    ) -> Self {
-        let id = uuid::Uuid::new_v4().simple().to_string();
-        let is_bound = lease.is_some();
-        Self { streams, queue, counters, id, lease, is_bound, channels: Vec::new(), playing: None }
-    }
-
     /// Handles messages until the connection ends.
-    async fn run(&mut self, mut reader: MessageReader<impl AsyncRead + Unpin>) -> End {
+    async fn run(&mut self, mut reader: MessageReader<impl AsyncRead + Unpin>, movable: Option<Movable>) -> End {
+        let (mut tries, mut calling) = (0, None);
         loop {
+            if let (Some(movable), Some(_)) = (&movable, self.playing) {
+                calling.get_or_insert_with(|| Box::pin(movable.call(self.seat(), tries)));
+            }
+            let called = async {
+                match &mut calling {
+                    Some(calling) => calling.await,
+                    None => std::future::pending().await,
+                }
+            };
             // One that plays and is gone is noticed by writing to it.
             let patience = if self.playing.is_some() { Duration::MAX } else { SESSION_TIMEOUT };
             let message = tokio::select! {
                 message = timeout(patience, reader.next()) => message,
                 () = ended(self.lease.as_ref()) => return End::UpstreamEnded,
+                called = called => {
+                    match async { self.give(called?, reader.read()).await }.await {
+                        Ok(pause) => return End::Moved(pause),
+                        Err(error) => tracing::info!(%error, "a reader stays with this process for now"),
+                    }
+                    (tries, calling) = (tries + 1, None);
+                    continue;
+                }
             };
             let request = match message {
                 Ok(Ok(Some(Incoming::Request(request)))) => request,
@@ -280,9 +315,7 @@ impl Session {
             return Some(StatusCode::Ok.into());
         }
         let url = request.request_uri().map_or("", Url::as_str).trim_end_matches('/');
-        let reader =
-            Reader { channels: self.channels.clone(), queue: self.queue.clone(), counters: Arc::clone(&self.counters) };
-        let id = lease.channel.join(reader, |starts| {
+        let id = lease.channel.join(self.reader(), |starts| {
             let set_up = self.channels.iter().zip(starts).enumerate().filter(|(_, (channels, _))| channels.is_some());
             let info = set_up.map(|(track, (_, start))| {
                 let known = start.map(|start| format!(";seq={};rtptime={}", start.sequence, start.timestamp));
@@ -296,6 +329,10 @@ impl Session {
         tracing::info!(stream = %lease.stream, reader = id, "a reader plays");
         self.playing = Some(id);
         None
+    }
+
+    fn reader(&self) -> Reader {
+        Reader { channels: self.channels.clone(), queue: self.queue.clone(), counters: Arc::clone(&self.counters) }
     }
 
     /// The channel of the request's stream, opened where this connection holds none yet.

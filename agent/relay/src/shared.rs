@@ -1,20 +1,21 @@
 //! The relay for a load balancer: connections that it lets in, each to one stream, whose readers wait for a camera that is away.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_ai_client::Metrics;
+use mtxfleet_connection::{Call, Errand, Socket, Successor, file};
 use mtxfleet_wire::StreamName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::message::MessageReader;
 use crate::metrics;
-use crate::session;
+use crate::session::{self, Movable, Opened};
 use crate::streams::{self, JoinError, Lease, StreamStatus, Streams, Totals, Upstream};
 use crate::unread::Unread;
 
@@ -25,6 +26,7 @@ pub struct SharedConfig {
     pub linger: Duration,
     /// Streams open at a time.
     pub max_streams: usize,
+    pub successor: Successor,
 }
 
 impl std::fmt::Debug for SharedConfig {
@@ -39,6 +41,7 @@ pub struct Shared {
     streams: Arc<Streams>,
     upstreams: Metrics,
     shutdown: CancellationToken,
+    successor: Successor,
 }
 
 /// A stream that is open for one viewer.
@@ -53,16 +56,15 @@ impl Joined {
     }
 }
 
-/// One connection that was let in.
+/// One who was let in.
 #[derive(Debug)]
-pub struct Viewer<S> {
-    pub socket: S,
-    /// What was read of it already, from the request on that is to be answered.
-    pub read: BytesMut,
+pub struct Viewer {
     /// The connection's two ends, own and other.
     pub ends: (SocketAddr, SocketAddr),
     /// It would rather skip frames than be later than this; `None`: it gets every frame for which there is room.
     pub latest: Option<Duration>,
+    /// By which a successor lets him in.
+    pub errand: Errand,
 }
 
 impl Shared {
@@ -77,7 +79,8 @@ impl Shared {
             metrics: Some(upstreams.clone()),
             waits: true,
         };
-        Self { streams: Streams::new(settings, shutdown.clone(), TaskTracker::new()), upstreams, shutdown }
+        let streams = Streams::new(settings, shutdown.clone(), TaskTracker::new());
+        Self { streams, upstreams, shutdown, successor: config.successor }
     }
 
     /// To be called for a connection as soon as it is there.
@@ -93,16 +96,30 @@ impl Shared {
         self.streams.join(stream).await.map(Joined)
     }
 
-    /// Serves the viewer this stream, and no other, until the connection ends.
-    pub async fn serve<S>(&self, joined: Joined, viewer: Viewer<S>)
-    where
-        S: AsyncRead + AsyncWrite + Send + 'static,
-    {
-        let Viewer { socket, read, ends: (own, peer), latest } = viewer;
+    /// Serves the viewer this stream, and no other, until the connection ends or the successor has it. `read` was read of it already, from
+    /// the request on that is to be answered.
+    pub async fn serve(&self, joined: Joined, viewer: Viewer, socket: Socket, read: BytesMut) {
+        self.go_on(Opened::new(Arc::clone(&self.streams), Some(joined.0)), viewer, socket, read).await;
+    }
+
+    /// The same for one whom the process before this one has served.
+    ///
+    /// # Errors
+    /// When he stays there.
+    pub async fn take_over(&self, joined: Joined, viewer: Viewer, call: Call) -> io::Result<()> {
+        let mut opened = Opened::new(Arc::clone(&self.streams), Some(joined.0));
+        let (socket, read) = opened.take_over(call).await?;
+        self.go_on(opened, viewer, Socket::Left(socket), read).await;
+        Ok(())
+    }
+
+    async fn go_on(&self, opened: Opened, viewer: Viewer, socket: Socket, read: BytesMut) {
+        let Viewer { ends: (own, peer), latest, errand } = viewer;
         let latest = latest.map(|latest| (latest, Unread::new(own, peer)));
+        let plain = file(&socket).and_then(|socket| socket.try_clone_to_owned().ok());
+        let movable = plain.map(|socket| Movable { successor: self.successor.clone(), errand, socket });
         let (from, to) = tokio::io::split(socket);
-        let reader = MessageReader::after(read, from);
-        session::serve_as(Arc::clone(&self.streams), Some(joined.0), reader, to, Some(peer), latest).await;
+        opened.serve(MessageReader::after(read, from), to, Some(peer), latest, movable).await;
     }
 
     /// Streams that are open, by name.

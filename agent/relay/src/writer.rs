@@ -1,16 +1,18 @@
 //! What goes out on one connection.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::channel::Counters;
 use crate::line::Line;
 use crate::packet::Unit;
+use crate::shift::Written;
 use crate::unread::Unread;
 
 /// Written with one call, about; a larger frame is written whole.
@@ -27,6 +29,17 @@ pub(crate) enum Outgoing {
     Message(Vec<u8>),
     /// A frame, on the interleaved channels of its track; a sender report before it where `report` says so.
     Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, report: bool, video: bool },
+    /// All before this is written, and nothing after it until the sender that is given back is dropped.
+    Pause(oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>),
+}
+
+/// Where a reader stands who comes from another process.
+#[derive(Debug, Default)]
+pub(crate) struct Before {
+    /// By track.
+    pub written: Vec<Written>,
+    /// What was taken from his queue, and is still to be written.
+    pub next: VecDeque<Outgoing>,
 }
 
 /// Writes what comes in `queue`, until the queue is closed, the connection fails, or the reader takes nothing any more. With
@@ -36,21 +49,29 @@ pub(crate) async fn write_all(
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
     latest: Option<(Duration, Unread)>,
+    Before { written, next }: Before,
 ) -> io::Result<()> {
     let (latest, mut unread) = latest.unzip();
-    let mut line = Line::new(queue, Arc::clone(&counters), latest);
-    let mut bytes = Vec::new();
+    let mut line = Line::new(queue, Arc::clone(&counters), latest).after(next);
+    let mut batch = Batch { written, ..Batch::default() };
     while let Some(first) = line.next().await {
         let picture = matches!(first, Outgoing::Unit { video: true, .. });
-        let mut of_units = append(&mut bytes, first);
+        batch.append(first);
         while unread.is_none()
-            && bytes.len() < BATCH_BYTES
+            && batch.bytes.len() < BATCH_BYTES
+            && batch.pause.is_none()
             && let Some(next) = line.try_next()
         {
-            of_units += append(&mut bytes, next);
+            batch.append(next);
         }
-        write(&mut to, &bytes).await?;
-        counters.queued.fetch_sub(of_units, Relaxed);
+        let bytes = &mut batch.bytes;
+        write(&mut to, bytes).await?;
+        counters.queued.fetch_sub(std::mem::take(&mut batch.of_units), Relaxed);
+        if let Some(pause) = batch.pause.take() {
+            let (goes_on, ended) = oneshot::channel();
+            _ = pause.send((batch.written.clone(), goes_on));
+            _ = ended.await;
+        }
         if let Some(unread) = &mut unread {
             unread.sent(bytes.len(), picture);
             // Before the next one is chosen, so that it is new then.
@@ -65,30 +86,50 @@ pub(crate) async fn write_all(
 
 /// All of it, for as long as some is taken now and then.
 async fn write(to: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> io::Result<()> {
+    let given_up = |_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data");
     while !bytes.is_empty() {
-        let taken = tokio::time::timeout(TAKES_NOTHING, to.write(bytes)).await;
-        match taken.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data"))?? {
+        match tokio::time::timeout(TAKES_NOTHING, to.write(bytes)).await.map_err(given_up)?? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
             taken => bytes = &bytes[taken..],
         }
     }
-    Ok(())
+    // TLS keeps what the socket did not take at once.
+    tokio::time::timeout(TAKES_NOTHING, to.flush()).await.map_err(given_up)?
 }
 
-/// The packets' bytes, as [`Counters::queued`] counts them.
-fn append(bytes: &mut Vec<u8>, outgoing: Outgoing) -> usize {
-    match outgoing {
-        Outgoing::Message(message) => {
-            bytes.extend_from_slice(&message);
-            0
+/// What is written with one call.
+#[derive(Default)]
+struct Batch {
+    bytes: Vec<u8>,
+    /// Those of packets, as [`Counters::queued`] counts them.
+    of_units: usize,
+    written: Vec<Written>,
+    pause: Option<oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>>,
+}
+
+impl Batch {
+    fn append(&mut self, outgoing: Outgoing) {
+        let (rtp, rtcp, unit, report) = match outgoing {
+            Outgoing::Message(message) => return self.bytes.extend_from_slice(&message),
+            Outgoing::Pause(pause) => return self.pause = Some(pause),
+            Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (rtp, rtcp, unit, report),
+        };
+        if self.written.len() <= unit.track {
+            self.written.resize(unit.track + 1, Written::default());
         }
-        Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => {
-            if let Some(report) = unit.report.as_ref().filter(|_| report) {
-                interleave(bytes, rtcp, report);
+        let Written { last, shift } = &mut self.written[unit.track];
+        if let Some(report) = unit.report.as_ref().filter(|_| report)
+            && let (Some(report), Some(shift)) = (interleave(&mut self.bytes, rtcp, report), *shift)
+        {
+            shift.report(report);
+        }
+        for packet in &unit.packets {
+            if let (Some(packet), Some(shift)) = (interleave(&mut self.bytes, rtp, packet), *shift) {
+                shift.packet(packet);
             }
-            unit.packets.iter().for_each(|packet| interleave(bytes, rtp, packet));
-            unit.bytes
         }
+        self.of_units += unit.bytes;
+        *last = Some(unit);
     }
 }
 
@@ -99,13 +140,15 @@ pub(crate) fn interleaved(channel: u8, packet: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// RFC 2326, section 10.12.
-fn interleave(bytes: &mut Vec<u8>, channel: u8, packet: &[u8]) {
+/// RFC 2326, section 10.12. Gives the packet where it stands now.
+fn interleave<'a>(bytes: &'a mut Vec<u8>, channel: u8, packet: &[u8]) -> Option<&'a mut [u8]> {
     // The upstream's packets came behind such a length too, with headers at least as long.
-    let Ok(length) = u16::try_from(packet.len()) else { return };
+    let length = u16::try_from(packet.len()).ok()?;
     bytes.extend_from_slice(&[b'$', channel]);
     bytes.extend_from_slice(&length.to_be_bytes());
+    let at = bytes.len();
     bytes.extend_from_slice(packet);
+    Some(&mut bytes[at..])
 }
 
 #[cfg(test)]
@@ -136,7 +179,7 @@ mod tests {
         }
         drop(queue);
         let mut written = Vec::new();
-        write_all(&mut written, outgoing, Arc::clone(&counters), None).await.expect("written");
+        write_all(&mut written, outgoing, Arc::clone(&counters), None, Before::default()).await.expect("written");
         let packets = b"$\x02\x00\x03one$\x02\x00\x05three";
         let wanted = [&b"RTSP$\x03\x00\x1c"[..], &[7; 28], packets, packets].concat();
         assert_eq!(written, wanted);
@@ -148,7 +191,7 @@ mod tests {
         let (to, _from) = tokio::io::duplex(4);
         let (queue, outgoing) = mpsc::channel(1);
         queue.try_send(Outgoing::Message(vec![0; 100])).expect("room");
-        let failed = write_all(to, outgoing, Arc::default(), None).await.expect_err("given up");
+        let failed = write_all(to, outgoing, Arc::default(), None, Before::default()).await.expect_err("given up");
         assert_eq!(failed.kind(), io::ErrorKind::TimedOut);
     }
 
@@ -165,7 +208,7 @@ mod tests {
             }
             read
         };
-        let (written, read) = tokio::join!(write_all(to, outgoing, Arc::default(), None), reading);
+        let (written, read) = tokio::join!(write_all(to, outgoing, Arc::default(), None, Before::default()), reading);
         written.expect("written");
         assert_eq!(read, [7; 100]);
     }

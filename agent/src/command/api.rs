@@ -96,6 +96,11 @@ impl Api {
         self.get("/v1/workers").await
     }
 
+    /// None where that cannot be told.
+    pub async fn balancers(&self) -> Vec<mtxfleet_wire::BalancerRecord> {
+        self.workers().await.map(|view| view.balancers).unwrap_or_default()
+    }
+
     /// `None`: there was no drain since the agent started.
     pub async fn drain(&self) -> anyhow::Result<Option<DrainView>> {
         let response = self.send(self.client.get(self.url("/v1/drain"))).await?;

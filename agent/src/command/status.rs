@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{FleetView, HealthView, Liveness, MemberView, ServerHealth, Severity};
+use mtxfleet_wire::{FleetView, HealthView, Liveness, MemberView, ServerHealth, Severity, Through};
 
 use super::api::{Access, Api};
 use super::exit::Exit;
@@ -65,10 +65,18 @@ fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
 }
 
 async fn look(api: &Api) -> anyhow::Result<String> {
-    let (fleet, health) = tokio::join!(api.fleet(), api.health());
+    let (fleet, health, balancers) = tokio::join!(api.fleet(), api.health(), api.balancers());
     let verdict =
         health.map_or_else(|error| format!("no verdict: {error:#}\n\n"), |health| health::render(&health) + "\n");
-    Ok(verdict + &render(&fleet?))
+    Ok(verdict + &render(&fleet?) + &served(&Through::of(&balancers, None)))
+}
+
+fn served(through: &Through<'_>) -> String {
+    let mut table = Table::new(&["BALANCER", "CAMERAS", "RTSP VIEWERS"]);
+    for (balancer, viewers) in &through.viewers {
+        table.row(vec![(*balancer).to_owned(), known(through.cameras.get(balancer)), viewers.to_string()]);
+    }
+    if through.viewers.is_empty() { String::new() } else { format!("\n{table}") }
 }
 
 fn render(fleet: &FleetView) -> String {
@@ -150,9 +158,9 @@ mod tests {
             StatusCode::INTERNAL_SERVER_ERROR
         };
         let api = agent(Router::new().fallback(fails).with_state(asked)).await;
-        // Of two questions each.
+        // Of three questions each.
         let three_looks = async {
-            for _ in 0..6 {
+            for _ in 0..9 {
                 asks.recv().await.expect("the agent is there");
             }
         };

@@ -1,6 +1,6 @@
 //! `mtxfleet streams`: every stream, where it comes from and who reads it where.
 
-use mtxfleet_wire::{NodeId, StreamName};
+use mtxfleet_wire::{NodeId, StreamName, Through};
 
 use super::api::{Access, Api};
 use super::output::say;
@@ -18,7 +18,8 @@ pub struct Streams {
 
 impl Streams {
     pub async fn run(self) -> anyhow::Result<()> {
-        let mut streams = Api::new(&self.access)?.streams().await?;
+        let api = Api::new(&self.access)?;
+        let mut streams = api.streams().await?;
         if self.json {
             return say(serde_json::to_string_pretty(&streams)? + "\n");
         }
@@ -32,12 +33,24 @@ impl Streams {
         let has = |view: &&mtxfleet_wire::StreamView| view.stream.owned || view.why.is_some();
         let owner = |name: &StreamName| streams.iter().filter(has).find(|v| v.stream.name == *name).map(|v| &v.node);
         let owners: Vec<Option<NodeId>> = streams.iter().map(|view| owner(&view.stream.name).cloned()).collect();
-        let now = Clock::wall();
-        let heading =
-            ["STREAM", "OWNER", "NODE", "READY", "FLOWING", "BITRATE", "WORKERS", "READERS", "AGE", "WHY NOT"];
+        let (balancers, now) = (api.balancers().await, Clock::wall());
+        let heading = [
+            "STREAM",
+            "OWNER",
+            "NODE",
+            "READY",
+            "FLOWING",
+            "BITRATE",
+            "WORKERS",
+            "READERS",
+            "AGE",
+            "BALANCERS",
+            "WHY NOT",
+        ];
         let mut table = Table::new(&heading);
         for (view, owner) in streams.into_iter().zip(owners) {
-            let stream = view.stream;
+            let (stream, is_owner) = (view.stream, owner.as_ref() == Some(&view.node));
+            let through = Through::of(&balancers, Some(&stream.name)).to_string();
             let yes = |what: bool| if what { "yes" } else { "no" }.to_owned();
             table.row(vec![
                 stream.name.to_string(),
@@ -49,6 +62,7 @@ impl Streams {
                 stream.legs.len().to_string(),
                 stream.readers.to_string(),
                 known((stream.since.0 > 0).then(|| age(now.since(stream.since)))),
+                known(Some(through).filter(|through| is_owner && !through.is_empty())),
                 view.why.map(|why| why.to_string()).unwrap_or_default(),
             ]);
         }

@@ -1,4 +1,4 @@
-//! Workers that lose frames, and those that the fleet hears nothing from: for the verdict. A few nodes of the fleet look.
+//! Workers that lose frames, and those that the fleet hears nothing from; whom balancers see refused: for the verdict. A few nodes of the fleet look.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,10 @@ pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) 
             } else if let Ok(workers) = workers.read().await {
                 let now = Instant::now();
                 let lost = losses.look(now, &workers.records);
-                found.send_replace([lost, silent.look(now, &fleet, &workers)].concat());
+                let refused = workers.balancers.iter().flat_map(|balancer| &balancer.refused);
+                let refused =
+                    refused.map(|refusal| kinds::LOGIN_REFUSED.found(&refusal.stream, &refusal.why)).collect();
+                found.send_replace([lost, silent.look(now, &fleet, &workers), refused].concat());
             } else {
                 silent = Silent::default();
             }

@@ -1,5 +1,6 @@
 //! Bodies of the HTTP API, `docs/ref/http-api.md`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,65 @@ pub struct WorkersView {
     /// Whoever could say something was heard: no agent is silent, or takes nothing from workers, and Redis can be read.
     #[serde(default)]
     pub whole: bool,
+    /// By name and process.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub balancers: Vec<BalancerRecord>,
+}
+
+/// Whom `mtxfleet balancer` serves over RTSP itself, as it says every 2 s.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerRecord {
+    pub balancer: String,
+    /// A balancer has two while one takes over from the other.
+    pub process: u32,
+    /// By stream.
+    pub viewers: BTreeMap<StreamName, u32>,
+    /// Those that publish, and are held.
+    pub cameras: BTreeSet<StreamName>,
+    /// Whom nodes refuse.
+    pub refused: Vec<crate::Refusal>,
+    /// By the balancer's clock.
+    pub updated: UnixMillis,
+}
+
+/// Who comes through balancers to one stream, or to all.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Through<'a> {
+    /// By balancer.
+    pub viewers: BTreeMap<&'a str, u32>,
+    pub cameras: BTreeMap<&'a str, u32>,
+}
+
+impl<'a> Through<'a> {
+    /// Balancers that serve nobody of that stream are left out.
+    #[must_use]
+    pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
+        let mut through = Self::default();
+        for BalancerRecord { balancer, viewers, cameras, .. } in records {
+            let (viewers, cameras) = match stream {
+                Some(stream) => (viewers.get(stream).copied(), cameras.contains(stream).then_some(1)),
+                None => {
+                    (Some(viewers.values().fold(0, |sum, count| count.saturating_add(sum))), Some(cameras.len() as u32))
+                }
+            };
+            for (sums, count) in [(&mut through.viewers, viewers), (&mut through.cameras, cameras)] {
+                if let Some(count) = count {
+                    sums.entry(balancer).and_modify(|sum| *sum = sum.saturating_add(count)).or_insert(count);
+                }
+            }
+        }
+        through
+    }
+}
+
+/// Of one stream.
+impl std::fmt::Display for Through<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cameras = self.cameras.keys().map(|balancer| format!("camera at {balancer}"));
+        let viewers = self.viewers.iter().map(|(balancer, count)| format!("{count} watching at {balancer}"));
+        f.pad(&cameras.chain(viewers).collect::<Vec<_>>().join(", "))
+    }
 }
 
 /// Body of `POST /v1/worker-records`: what a program that reaches no Redis says of all streams that it reads.
@@ -130,6 +190,9 @@ pub struct WorkersView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ToldRecords {
     pub records: Vec<WorkerRecord>,
+    /// From `mtxfleet balancer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<BalancerRecord>,
 }
 
 /// Body of `POST /v1/drain`. All fields may be left out.

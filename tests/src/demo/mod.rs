@@ -20,6 +20,7 @@ pub use verdict::Verdict;
 
 use crate::lab::audience::{Audience, PerCamera, Results};
 use crate::lab::camera::CameraKind;
+use crate::lab::fleet_balancer::FleetBalancer;
 use crate::lab::node::Settings;
 use crate::lab::wait::PATIENCE;
 use crate::lab::{Lab, drain};
@@ -61,6 +62,8 @@ struct Report<'a> {
     day: Option<&'a Day>,
 }
 
+const BALANCER: &str = "lb-2";
+
 /// Readers of each camera.
 const AUDIENCE: PerCamera = PerCamera { workers: 2, controls: 2, viewers: 0 };
 
@@ -83,7 +86,10 @@ pub async fn run(options: Options) -> Result<Verdict> {
     }
     let lab = builder.start().await?;
     progress::fleet(&lab, began.elapsed());
-    let audience = Audience::gather(&lab, AUDIENCE).await?;
+    let nodes: Vec<NodeId> = distribution(&lab).map(|node| node.id.clone()).collect();
+    let (balancer, mut audience) =
+        tokio::try_join!(FleetBalancer::start(BALANCER, &lab, &nodes), Audience::gather(&lab, AUDIENCE))?;
+    audience.watch_through(balancer.live).await?;
     progress::audience(&audience, began.elapsed());
     audience.wait_for_more(AT_REST, PATIENCE).await?;
 
@@ -114,7 +120,7 @@ pub async fn run(options: Options) -> Result<Verdict> {
     } else {
         let server = options.stand_in.then(|| lab.server.clone());
         // Two fleets at once are too many for a small machine.
-        drop(lab);
+        drop((balancer, lab));
         let (lab, day) = day::run(server).await?;
         (lab, Some(day))
     };
@@ -137,13 +143,14 @@ pub async fn run(options: Options) -> Result<Verdict> {
     Ok(verdict)
 }
 
-/// The node with the most workers, of those that a plain reader is on: it has to meet the same drain.
+/// The node with the most workers, of those that a plain reader is on, and the balancer: these have to meet the same drain.
 async fn choose(lab: &Lab) -> Result<NodeId> {
-    let mut best: Option<(bool, usize, NodeId)> = None;
+    let mut best: Option<([bool; 2], usize, NodeId)> = None;
     for (node, legs) in lab.legs().await? {
         let streams = lab.node(&node)?.agent.streams().await?;
         let readers: u32 = streams.iter().filter(|s| s.node == node).map(|s| s.stream.readers).sum();
-        let candidate = (readers > 0, legs, node);
+        let mut here = streams.iter().filter(|s| s.node == node).flat_map(|s| &s.stream.legs);
+        let candidate = ([readers > 0, here.any(|leg| leg.worker.as_str().starts_with(BALANCER))], legs, node);
         if best.as_ref().is_none_or(|best| (best.0, best.1) < (candidate.0, candidate.1)) {
             best = Some(candidate);
         }

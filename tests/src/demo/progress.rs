@@ -40,15 +40,16 @@ fn status_page(lab: &Lab) {
 
 pub(super) fn audience(audience: &Audience, after: Duration) {
     println!(
-        "  readers   {} AI workers; {} plain RTSP viewers that reconnect at once, as the control",
+        "  readers   {} AI workers; {} plain RTSP viewers through `mtxfleet balancer`; {} through HAProxy, as the control",
         audience.workers.len(),
+        audience.held.len(),
         audience.controls.len()
     );
-    println!("            all through the load balancer; all receive after {:.1} s", after.as_secs_f64());
+    println!("            all receive after {:.1} s", after.as_secs_f64());
 }
 
 pub(super) async fn drain_begins(lab: &Lab, drained: &NodeId, number: u32, of: u32) -> Result<()> {
-    println!("\nWho reads what where (workers + plain viewers)");
+    println!("\nWho reads what where (workers and the balancer + viewers connected to the node)");
     for node in distribution(lab) {
         let member = node.agent.member().await?;
         let streams = node.agent.streams().await?;
@@ -103,7 +104,7 @@ impl Phases {
         let out = record.out_of_balancer_seconds.map_or_else(|| "unknown".to_owned(), |s| format!("{s:.1} s"));
         println!("  {:?} after {seconds:.1} s; out of the load balancer after {out}", record.outcome);
         println!(
-            "  {moved} of {} workers moved; of the viewers {} left by themselves, {} were disconnected",
+            "  {moved} of {} streams of workers and of the balancer moved; of the viewers {} left by themselves, {} were disconnected",
             record.legs.len(),
             record.viewers_left,
             record.viewers_disconnected + record.readers_disconnected

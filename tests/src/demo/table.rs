@@ -12,13 +12,13 @@ pub(super) fn print(lab: &Lab, results: &Results) {
         "\n{:<34} {:>6} {:>8} {:>5} {:>5} {:>8} {:>10} {:>9}",
         "", "sent", "received", "lost", "twice", "disorder", "max pause", "max delay"
     );
-    let part = |title: &str, rows: &[ReaderResult]| {
+    let part = |title: &str, rows: &[ReaderResult], stayed: &str| {
         println!("{title}");
         for row in rows {
             let frames = &row.frames;
             let who = format!("  {:<15} {:<16}", row.worker, kind(&row.stream));
             let cut = match (row.times_cut_off, row.undecodable) {
-                (Some(0), _) => "   not on a drained node".to_owned(),
+                (Some(0), _) => format!("   {stayed}"),
                 (Some(times), Some(frames)) => format!("   cut off {times}x; {frames} more not decodable"),
                 _ => String::new(),
             };
@@ -35,8 +35,9 @@ pub(super) fn print(lab: &Lab, results: &Results) {
             );
         }
     };
-    part("AI workers, with mtxfleet's client", &results.workers);
-    part("The same drains met by plain readers that reconnect at once", &results.control);
+    part("AI workers, with mtxfleet's client", &results.workers, "");
+    part("Plain RTSP viewers through `mtxfleet balancer`", &results.held, "on one connection");
+    part("The same viewers connected to a node, who reconnect at once", &results.control, "not on a drained node");
     let of_all = results.workers.iter().chain(&results.control);
     let camera = of_all.clone().map(|row| row.frames.camera_pause_ms).max().unwrap_or_default();
     let interval = of_all.map(|row| row.frames.frame_interval_ms).max().unwrap_or_default();

@@ -12,7 +12,8 @@ pub struct Verdict {
     /// Workers that did not get every frame once, in order.
     imperfect: Vec<String>,
     workers: usize,
-    worker_frames: u64,
+    viewers: usize,
+    frames: u64,
     lost_by_control: u64,
     drains: usize,
     took: Duration,
@@ -35,7 +36,8 @@ impl Verdict {
         Self {
             imperfect: results.imperfect().map(describe).collect(),
             workers: results.workers.len(),
-            worker_frames: results.workers.iter().map(|row| row.frames.sent).sum(),
+            viewers: results.held.len(),
+            frames: results.workers.iter().chain(&results.held).map(|row| row.frames.sent).sum(),
             lost_by_control: results.lost_by_control(),
             drains,
             took,
@@ -72,9 +74,9 @@ impl fmt::Display for Verdict {
         if !self.imperfect.is_empty() {
             writeln!(
                 f,
-                "FAILED: {} of {} workers did not get every frame once and in order",
+                "FAILED: {} of {} readers did not get every frame once and in order",
                 self.imperfect.len(),
-                self.workers + self.day.as_ref().map_or(0, |day| day.workers)
+                self.workers + self.viewers + self.day.as_ref().map_or(0, |day| day.workers)
             )?;
             for line in &self.imperfect {
                 writeln!(f, "  {line}")?;
@@ -87,8 +89,9 @@ impl fmt::Display for Verdict {
             let drains = if self.drains == 1 { "the drain".to_owned() } else { format!("{} drains", self.drains) };
             writeln!(
                 f,
-                "OK: {} workers got all of {} frames over {drains}, each once and in order; plain readers lost {}.",
-                self.workers, self.worker_frames, self.lost_by_control
+                "OK: {} workers and {} viewers got all of {} frames over {drains}, each once and in order; \
+                 viewers connected to a node lost {}.",
+                self.workers, self.viewers, self.frames, self.lost_by_control
             )?;
         }
         if let Some(day) = &self.day {

@@ -1,5 +1,6 @@
 //! Everybody who reads from a lab, and what became of every frame on its way to each of them.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -29,6 +30,8 @@ pub struct Audience {
     truth: Vec<(String, ReconnectingReader)>,
     pub workers: Vec<Worker>,
     pub controls: Vec<(String, ReconnectingReader)>,
+    /// The same as those, through `mtxfleet balancer`.
+    pub held: Vec<(String, ReconnectingReader)>,
     viewers: Vec<ReconnectingReader>,
 }
 
@@ -59,6 +62,9 @@ pub struct ReaderResult {
 pub struct Results {
     pub workers: Vec<ReaderResult>,
     pub control: Vec<ReaderResult>,
+    /// Plain readers through `mtxfleet balancer`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<ReaderResult>,
 }
 
 impl Audience {
@@ -91,7 +97,7 @@ impl Audience {
         };
         let controls = plain(each.controls);
         let viewers = plain(each.viewers).into_iter().map(|(_, viewer)| viewer).collect();
-        let audience = Self { truth, workers, controls, viewers };
+        let audience = Self { truth, workers, controls, held: Vec::new(), viewers };
         for worker in &audience.workers {
             wait_for(format!("frames at {}", worker.id), PATIENCE, async || {
                 if worker.frames() > 0 { Ok(()) } else { Err("none") }
@@ -105,6 +111,21 @@ impl Audience {
             wait_for_frames("a viewer", viewer).await?;
         }
         Ok(audience)
+    }
+
+    /// One more plain reader of each camera, at this address of `mtxfleet balancer`.
+    ///
+    /// # Errors
+    /// When one gets nothing.
+    pub async fn watch_through(&mut self, balancer: SocketAddr) -> Result<()> {
+        let watch = |(stream, _): &(String, _)| {
+            (stream.clone(), ReconnectingReader::start(&format!("rtsp://{balancer}/{stream}")))
+        };
+        self.held = self.truth.iter().map(watch).collect();
+        for (stream, reader) in &self.held {
+            wait_for_frames(&format!("the viewer of {stream}"), reader).await?;
+        }
+        Ok(())
     }
 
     /// Waits until every worker has got this many more frames than it has now: the fleet is at rest again.
@@ -133,9 +154,8 @@ impl Audience {
             (name, worker.stop().await)
         }))
         .await;
-        let controls =
-            futures::future::join_all(self.controls.into_iter().map(async |(s, reader)| (s, reader.stop().await)))
-                .await;
+        let (plain, readers) = (self.controls.len(), self.controls.into_iter().chain(self.held));
+        let controls = futures::future::join_all(readers.map(async |(s, reader)| (s, reader.stop().await))).await;
         drop(self.viewers);
         let mut truth = Vec::new();
         for (stream, reader) in self.truth {
@@ -154,7 +174,7 @@ impl Audience {
             Ok(&found.with_context(|| format!("{stream} was not recorded"))?.1)
         };
 
-        let mut results = Results { workers: Vec::new(), control: Vec::new() };
+        let mut results = Results { workers: Vec::new(), control: Vec::new(), held: Vec::new() };
         for ((id, stream), recording) in stopped {
             let frames = compare::compare(of(&stream)?, &recording.arrivals, recording.ended)
                 .with_context(|| format!("{id} on {stream}; the library said: {:?}", recording.failed))?;
@@ -169,11 +189,14 @@ impl Audience {
             });
         }
         for (index, (stream, recording)) in controls.into_iter().enumerate() {
-            let worker = format!("plain-{}", index + 1);
+            let (worker, rows) = match index.checked_sub(plain) {
+                None => (format!("plain-{}", index + 1), &mut results.control),
+                Some(index) => (format!("viewer-{}", index + 1), &mut results.held),
+            };
             let frames = compare::compare(of(&stream)?, &recording.arrivals, recording.ended)
                 .with_context(|| format!("{worker} on {stream}"))?;
             let times_cut_off = Some(recording.ends.len());
-            results.control.push(ReaderResult {
+            rows.push(ReaderResult {
                 worker,
                 stream,
                 frames,
@@ -188,9 +211,9 @@ impl Audience {
 }
 
 impl Results {
-    /// Workers that did not get every frame once and in order.
+    /// Workers, and the balancer's viewers, that did not get every frame once and in order, or were cut off.
     pub fn imperfect(&self) -> impl Iterator<Item = &ReaderResult> {
-        self.workers.iter().filter(|worker| !worker.frames.is_perfect())
+        self.workers.iter().chain(&self.held).filter(|row| !row.frames.is_perfect() || row.times_cut_off > Some(0))
     }
 
     /// Frames that the plain readers could not show: those lost, and those that came before the next keyframe (one that is

@@ -24,6 +24,11 @@ const PLAYERS_ASK: &str = "distribution_players";
 #[derive(Debug)]
 pub struct FleetBalancer {
     process: Process,
+    /// Those before an upgrade, frozen: what they started would end with them.
+    before: Vec<Process>,
+    recipe: Recipe,
+    /// Where cameras publish.
+    pub ingest: SocketAddr,
     /// Where workers and RTSP viewers read.
     pub live: SocketAddr,
     /// Where browsers watch, over HLS and by WHEP, in a lab with [`super::Builder::common_ports`].
@@ -46,7 +51,7 @@ impl FleetBalancer {
     /// As [`Self::start`].
     pub async fn start_with(name: &str, lab: &Lab, nodes: &[NodeId], more: &[&str]) -> Result<Self> {
         let mut loopback = Loopback::next();
-        let (live, dir) = (loopback.port()?, lab.folder().join(name));
+        let (ingest, live, dir) = (loopback.port()?, loopback.port()?, lab.folder().join(name));
         let web: Vec<_> = lab.of_role(Role::Distribution).filter_map(|node| node.server.at.web).collect();
         let ports = |web: &Web| [web.hls.port(), web.whep.port()];
         let (mut players, mut for_players) = (None, String::new());
@@ -72,13 +77,38 @@ impl FleetBalancer {
         let (agents, bind) = (agents.join(","), live.to_string());
         let recipe = Recipe::new(name, program)
             .args(["balancer", "--agents", &agents, "--name", name, "--distribution-bind", &bind])
+            .args(["--ingestion-bind".to_owned(), ingest.to_string()])
             .args(["--dir".to_owned(), dir.display().to_string()])
             .args(["--haproxy", &haproxy, "--rtsp-program", &rtsp])
             .args(for_players.split_whitespace())
             .args(more.iter().copied());
-        let balancer = Self { process: recipe.start(&lab.logs())?, live, players, dir };
+        let process = Self::run(&recipe, lab, &dir.join("worker.token"))?;
+        let balancer = Self { process, before: Vec::new(), recipe, ingest, live, players, dir };
         balancer.wait_open(nodes).await?;
         Ok(balancer)
+    }
+
+    fn run(recipe: &Recipe, lab: &Lab, token: &Path) -> Result<Process> {
+        std::fs::write(token, lab.worker_token())?;
+        recipe.clone().args(["--worker-token-file".to_owned(), token.display().to_string()]).start(&lab.logs())
+    }
+
+    /// Another process takes RTSP over, as in an upgrade. Waits until the one before has ended.
+    ///
+    /// # Errors
+    /// When it stays.
+    pub async fn upgrade(&mut self, lab: &Lab) -> Result<()> {
+        let old = self.rtsp_pid()?;
+        self.process.freeze();
+        // Any other option does what another program would.
+        let new = Self::run(&self.recipe, lab, &self.dir.join(format!("worker-{old}.token")))?;
+        self.before.push(std::mem::replace(&mut self.process, new));
+        let has_ended = async || -> Result<()> {
+            let stat = std::fs::read_to_string(format!("/proc/{old}/stat"))?;
+            ensure!(stat.contains(") Z "), "it runs; the log ends:\n{}", self.process.log_tail());
+            Ok(())
+        };
+        wait_for("the process before to end", PATIENCE, has_ended).await
     }
 
     #[must_use]

@@ -19,7 +19,7 @@ pub mod cloud;
 pub mod cycles;
 pub mod drain;
 pub mod fleet_balancer;
-pub mod holder;
+pub mod last_hop;
 pub mod leadership;
 pub mod media_server;
 pub mod node;

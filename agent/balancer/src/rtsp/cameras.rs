@@ -6,10 +6,12 @@ use mtxfleet_publish::{Node, Publishing, Settings};
 use mtxfleet_wire::Role;
 use tokio::sync::watch;
 
-use super::nodes::{self, Nodes};
+use super::gate::Gate;
+use super::nodes;
 
 /// For as long as the nodes are followed.
-pub(super) fn hold(nodes: &Nodes, max_cameras: usize) -> Arc<Publishing> {
+pub(super) fn hold(gate: &Gate, max_cameras: usize) -> Arc<Publishing> {
+    let Gate { nodes, successor, logins, .. } = gate;
     let mut known = nodes.watch();
     let (tell, told) = watch::channel(ingestion(&known.borrow_and_update()));
     tokio::spawn(async move {
@@ -22,13 +24,21 @@ pub(super) fn hold(nodes: &Nodes, max_cameras: usize) -> Arc<Publishing> {
             });
         }
     });
-    Publishing::new(Settings { nodes: told, send_proxy: nodes.send_proxy, max_cameras })
+    Publishing::new(Settings {
+        nodes: told,
+        send_proxy: nodes.send_proxy,
+        max_cameras,
+        successor: successor.clone(),
+        logins: logins.clone(),
+    })
 }
 
 fn ingestion(known: &[nodes::Node]) -> Arc<Vec<Node>> {
     let node = |node: &nodes::Node| Node {
         id: node.id.clone(),
         rtsp: node.rtsp,
+        tls: node.tls,
+        weight: node.weight,
         is_open: node.is_open,
         is_alive: node.is_alive,
     };

@@ -2,34 +2,34 @@
 //! there. When a node has described the stream to him, he may watch it, and gets the one that all viewers share.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BytesMut};
-use mtxfleet_ai_client::Credentials;
-use mtxfleet_relay::{Shared, Viewer};
-use mtxfleet_wire::{Role, StreamName};
+use mtxfleet_connection::{Call, Errand, Logins, Socket, Splice, Successor, basic};
+use mtxfleet_relay::{Joined, Shared, Viewer};
+use mtxfleet_wire::StreamName;
 use rtsp_types::{Message, Method, ParseError, Request, Response, StatusCode, headers};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::link::{Ends, Link};
 use super::nodes::{Held, Nodes};
-use super::upstream::{Access, Viewers};
+use super::upstream::{Access, Present, Viewers};
 
-/// Who says nothing for so long before he watches is disconnected. A node may wait for a camera's keyframe before it answers.
+/// Who says nothing for so long before he watches is disconnected.
 const SILENT_FOR: Duration = Duration::from_secs(20);
+
+/// A node may wait for a camera's keyframe before it answers.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
 /// A request or an answer with its body.
 const LARGEST_MESSAGE: usize = 64 * 1024;
 
 /// How far behind a viewer may be who wants the newest pictures, unless he says it.
 const LATEST: Duration = Duration::from_secs(2);
-
-const ROOM: usize = 64 * 1024;
 
 /// What a URL says behind its path, by which agents tell workers and members from viewers.
 const NO_VIEWERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
@@ -49,19 +49,44 @@ pub(super) struct Gate {
     pub viewers: Arc<Viewers>,
     pub shared: Shared,
     pub counted: Counted,
+    pub successor: Successor,
+    pub logins: Logins,
 }
 
 /// The client, what he sent that nobody has read, and how he is connected.
 #[derive(Debug)]
-pub(super) struct Client<S> {
-    pub socket: S,
+pub(super) struct Client {
+    pub socket: Socket,
     pub read: BytesMut,
-    pub ends: Ends,
+    /// Own end and other end.
+    pub ends: (SocketAddr, SocketAddr),
+}
+
+/// A viewer whom a node has let in.
+#[derive(Debug, Serialize, Deserialize)]
+struct Admitted {
+    stream: StreamName,
+    access: Access,
+    own: SocketAddr,
+    latest: Option<Duration>,
+}
+
+impl Admitted {
+    /// `None` where others could not be served with his login.
+    fn by(request: &Request<Vec<u8>>, wish: &Wish, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
+        let login = match request.header(&headers::AUTHORIZATION) {
+            Some(shown) => Some(basic(shown.as_str())?),
+            None => None,
+        };
+        let others = wish.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
+        let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
+        Some(Self { stream: StreamName::new(wish.path.as_str()).ok()?, access, own, latest: wish.latest() })
+    }
 }
 
 /// The node that is asked for him, and what of its answers he has not got.
 struct Asked {
-    link: Link,
+    link: Socket,
     read: BytesMut,
     _held: Held,
 }
@@ -103,10 +128,7 @@ impl Wish {
 
 impl Gate {
     /// Serves a viewer, or a worker, until he leaves.
-    pub(super) async fn serve<S>(&self, mut client: Client<S>) -> io::Result<()>
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
+    pub(super) async fn serve(&self, mut client: Client) -> io::Result<()> {
         let mut asked: Option<Asked> = None;
         loop {
             let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
@@ -114,34 +136,33 @@ impl Gate {
             let key = wish.as_ref().map(Wish::key).unwrap_or_default();
             let mut node = match asked.take() {
                 Some(node) => node,
-                None => match self.nodes.connect(Role::Distribution, &key, client.ends).await {
+                None => match self.nodes.connect(&key, client.ends.1).await {
                     Ok((link, held)) => Asked { link, read: BytesMut::new(), _held: held },
                     Err(_) => return client.socket.write_all(b"RTSP/1.0 503 Service Unavailable\r\n\r\n").await,
                 },
             };
-            let (Some(request), Some(wish)) = (request.filter(is_question), wish.filter(Wish::is_of_viewer)) else {
+            let (Some(request), Some(wish)) = (request.filter(is_question), wish) else {
                 return self.pass_on(client, node).await;
             };
             node.link.write_all(&client.read[..length]).await?;
-            let (status, tracks, answer) = timeout(SILENT_FOR, next_answer(&mut node)).await??;
+            let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
+            status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
             if request.method() == Method::Describe && status == Some(StatusCode::Ok) {
-                match self.join(&request, &wish, tracks, client.ends).await {
-                    Some((joined, present)) => {
-                        drop(node);
-                        self.counted.shared.fetch_add(1, Relaxed);
-                        let Client { socket, read, ends } = client;
-                        let viewer = Viewer { socket, read, ends, latest: wish.latest() };
-                        tokio::select! {
-                            () = self.shared.serve(joined, viewer) => {}
-                            () = present.expired.cancelled() => {}
-                        }
-                        return Ok(());
-                    }
-                    None => {
-                        client.read.advance(length);
-                        return self.pass_on(client, node).await;
-                    }
-                }
+                let joining = async {
+                    self.join(Admitted::by(&request, &wish, client.ends).filter(|_| wish.is_of_viewer())?).await
+                };
+                let Some((joined, viewer, present)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
+                else {
+                    client.read.advance(length);
+                    return self.pass_on(client, node).await;
+                };
+                drop(node);
+                self.counted.shared.fetch_add(1, Relaxed);
+                present
+                    .expired
+                    .run_until_cancelled(self.shared.serve(joined, viewer, client.socket, client.read))
+                    .await;
+                return Ok(());
             }
             client.read.advance(length);
             client.socket.write_all(&node.read.split_to(answer)).await?;
@@ -149,38 +170,28 @@ impl Gate {
         }
     }
 
-    /// The shared stream for who may watch it; `None` where it cannot be shared.
-    async fn join(
-        &self,
-        request: &Request<Vec<u8>>,
-        wish: &Wish,
-        tracks: usize,
-        client: Ends,
-    ) -> Option<(mtxfleet_relay::Joined, super::upstream::Present)> {
-        let stream = StreamName::new(wish.path.as_str()).ok()?;
-        let login = match request.header(&headers::AUTHORIZATION) {
-            Some(shown) => Some(basic(shown.as_str())?),
-            None => None,
-        };
-        let others = wish.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
-        let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
-        let present = self.viewers.add(&stream, access);
-        let joined = self.shared.join(&stream).await;
-        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a viewer is passed to a node")).ok()?;
-        (joined.tracks() == tracks).then_some((joined, present))
+    /// The same for a viewer whom the process before this one has served.
+    pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
+        let (joined, viewer, present) =
+            self.join(serde_json::from_value(admitted)?).await.ok_or(io::ErrorKind::NotFound)?;
+        present.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
     }
 
-    /// Everything between the two, as it comes, until one of them is gone.
-    async fn pass_on<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
-        mut client: Client<S>,
-        mut node: Asked,
-    ) -> io::Result<()> {
+    /// The shared stream; `None` where it cannot be had.
+    async fn join(&self, admitted: Admitted) -> Option<(Joined, Viewer, Present)> {
+        let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
+        let Admitted { stream, access, own, latest } = admitted;
+        let viewer = Viewer { ends: (own, access.client), latest, errand };
+        let present = self.viewers.add(&stream, access);
+        let joined = self.shared.join(&stream).await;
+        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a stream cannot be shared")).ok()?;
+        Some((joined, viewer, present))
+    }
+
+    async fn pass_on(&self, client: Client, node: Asked) -> io::Result<()> {
         self.counted.passed.fetch_add(1, Relaxed);
-        node.link.write_all(&client.read).await?;
-        client.socket.write_all(&node.read).await?;
-        drop((std::mem::take(&mut client.read), std::mem::take(&mut node.read)));
-        tokio::io::copy_bidirectional_with_sizes(&mut client.socket, &mut node.link, 4 * 1024, ROOM).await.map(drop)
+        let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
+        splice.run(&self.successor).await
     }
 }
 
@@ -189,19 +200,10 @@ fn is_question(request: &Request<Vec<u8>>) -> bool {
     matches!(request.method(), Method::Options | Method::Describe)
 }
 
-/// User and password of a Basic login (RFC 7617).
-fn basic(authorization: &str) -> Option<Credentials> {
-    let (scheme, value) = authorization.split_once(' ')?;
-    let shown = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-    let shown = String::from_utf8(shown).ok()?;
-    let (user, password) = shown.split_once(':')?;
-    Some(Credentials { user: user.to_owned(), password: password.to_owned() })
-}
-
 /// The client's next request, and its length; without the request where this is RTSP that only a node may understand. `None` when he,
 /// or the node that is asked for him, has ended the connection.
-async fn next_request<S: AsyncRead + Unpin>(
-    client: &mut Client<S>,
+async fn next_request(
+    client: &mut Client,
     mut asked: Option<&mut Asked>,
 ) -> io::Result<Option<(Option<Request<Vec<u8>>>, usize)>> {
     loop {
@@ -286,10 +288,23 @@ mod tests {
             }
         });
         let nodes = Nodes::knowing(at);
-        let shared = Shared::new(SharedConfig { upstream: Box::new(|_| None), linger: Duration::ZERO, max_streams: 1 });
-        let gate = Gate { viewers: Viewers::new(Arc::clone(&nodes)), nodes, shared, counted: Counted::default() };
+        let (upstream, successor) = (Box::new(|_: &StreamName| None), Successor::default());
+        let shared = Shared::new(SharedConfig {
+            upstream,
+            linger: Duration::ZERO,
+            max_streams: 1,
+            successor: successor.clone(),
+        });
+        let gate = Gate {
+            viewers: Viewers::new(Arc::clone(&nodes)),
+            nodes,
+            shared,
+            counted: Counted::default(),
+            successor,
+            logins: Logins::default(),
+        };
         let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
-        let serving = Arc::clone(&gate);
+        let (serving, socket) = (Arc::clone(&gate), Socket::Right(Box::new(socket)));
         tokio::spawn(async move { serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at) }).await });
         (gate, client)
     }
@@ -312,10 +327,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn workers_are_passed_on_from_their_first_request_on() {
+    async fn a_worker_that_is_refused_again_and_again_is_told_until_it_is_let_in_and_passed_on() {
         let (gate, mut client) = connected().await;
-        ask(&mut client, "OPTIONS rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0", OTHER).await;
-        assert_eq!(gate.counted.passed.load(Relaxed), 1);
+        let describe = "DESCRIBE rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0";
+        for _ in 0..4 {
+            ask(&mut client, describe, REFUSAL).await;
+        }
+        assert_eq!(gate.logins.refused()[0].why, "127.0.0.1 wants to watch it without a login");
+        ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
+        assert_eq!((gate.counted.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
     }
 
     fn wish(url: &str) -> Wish {
@@ -352,7 +372,7 @@ mod tests {
     #[test]
     fn only_a_basic_login_can_be_shown_again() {
         let login = basic("basic YW5uOnM6Yw==").expect("it is one");
-        assert_eq!((login.user.as_str(), login.password.as_str()), ("ann", "s:c"));
+        assert_eq!((login.0.as_str(), login.1.as_str()), ("ann", "s:c"));
         assert_eq!(basic("Digest username=\"ann\""), None);
     }
 }

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mtxfleet_connection::{Socket, node};
 use mtxfleet_wire::{Mono, NodeId, Role, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::link::{self, Ends, Link};
 use super::words::{self, Word};
 use crate::agents::Agents;
 use crate::fleet::Fleet;
@@ -151,11 +151,6 @@ impl Nodes {
         self.known.subscribe()
     }
 
-    /// Some ingestion node speaks TLS only.
-    pub(super) fn take_cameras_by_tls(&self) -> bool {
-        self.known.borrow().iter().any(|node| node.role == Role::Ingestion && node.tls)
-    }
-
     /// Waits until some are known.
     pub(super) async fn are_known(&self) {
         // The sender is here.
@@ -176,21 +171,18 @@ impl Nodes {
         agents
     }
 
-    /// Those of a role, the best first. Distribution nodes by stream, so that all who want it meet at one node; ingestion nodes by how
-    /// many come there.
-    pub(super) fn in_order(&self, role: Role, key: &str) -> Vec<Node> {
-        let mut nodes: Vec<Node> = self.known.borrow().iter().filter(|node| node.role == role).cloned().collect();
+    /// Distribution nodes, the best first: by stream, so that all who want it meet at one node.
+    pub(super) fn in_order(&self, key: &str) -> Vec<Node> {
+        let distributes = |node: &&Node| node.role == Role::Distribution;
+        let mut nodes: Vec<Node> = self.known.borrow().iter().filter(distributes).cloned().collect();
         let mut seen = lock(&self.seen);
         seen.failed.retain(|_, failed| failed.elapsed() < FAILED_FOR);
         let held = |node: &Node| seen.held.get(&node.rtsp).copied().unwrap_or_default();
         let open = nodes.iter().filter(|node| node.is_open);
         let (all, weights) = open.fold((0, 0.0), |(all, weights), node| (all + held(node) + 1, weights + node.weight));
         let is_full = |node: &Node| held(node) as f64 * weights > all as f64 * node.weight * OVER_SHARE;
-        let score = |node: &Node| match role {
-            // Positive, so that its bits are in its order.
-            Role::Distribution => Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits()),
-            Role::Ingestion => Reverse(u64::MAX - ((held(node) + 1) as f64 * 1e6 / node.weight) as u64),
-        };
+        // Positive, so that its bits are in its order.
+        let score = |node: &Node| Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits());
         nodes.sort_by_cached_key(|node| {
             (!node.is_open, !node.is_alive, seen.failed.contains_key(&node.rtsp), is_full(node), score(node))
         });
@@ -198,14 +190,11 @@ impl Nodes {
     }
 
     /// A connection for this client to the first node that takes it.
-    pub(super) async fn connect(&self, role: Role, key: &str, client: Ends) -> io::Result<(Link, Held)> {
+    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Held)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
-        for node in self.in_order(role, key).into_iter().take(MOST_TRIES) {
-            match link::open(node.rtsp, node.tls, self.told(client)).await {
-                Ok(link) => {
-                    *lock(&self.seen).held.entry(node.rtsp).or_default() += 1;
-                    return Ok((link, Held(Arc::clone(&self.seen), node.rtsp)));
-                }
+        for node in self.in_order(key).into_iter().take(MOST_TRIES) {
+            match node::open(node.rtsp, node.tls, self.told(client)).await {
+                Ok(socket) => return Ok((socket, self.hold(node.rtsp))),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "a node cannot be connected to");
                     self.failed(node.rtsp);
@@ -216,12 +205,17 @@ impl Nodes {
         Err(failed)
     }
 
+    pub(super) fn hold(&self, node: SocketAddr) -> Held {
+        *lock(&self.seen).held.entry(node).or_default() += 1;
+        Held(Arc::clone(&self.seen), node)
+    }
+
     pub(super) fn failed(&self, node: SocketAddr) {
         lock(&self.seen).failed.insert(node, Instant::now());
     }
 
     /// What nodes are told of a client's address.
-    pub(super) fn told(&self, client: Ends) -> Option<Ends> {
+    pub(super) fn told(&self, client: SocketAddr) -> Option<SocketAddr> {
         self.send_proxy.then_some(client)
     }
 
@@ -242,27 +236,23 @@ mod tests {
     #[test]
     fn nodes_that_say_they_take_next_to_nobody_get_next_to_nobody_however_many_the_others_have() {
         let (nodes, mut fleet, mut said) = (Nodes::new("lb-1.zone-a", false), Fleet::example(), HashMap::new());
-        for role in [Role::Ingestion, Role::Distribution] {
-            let one = fleet.nodes.values().find(|node| node.role == role).expect("one of each").clone();
-            for (number, weight) in [100.0, 100.0, 1.0, 1.0, 1.0, 1.0].into_iter().enumerate() {
-                let (id, mut node) = (NodeId::new(format!("{role}-{number}")).expect("valid"), one.clone());
-                node.rtsp.set_port(fleet.nodes.len() as u16 + 1);
-                node.serves = true;
-                fleet.nodes.insert(id.clone(), node);
-                said.insert(id, Word { is_open: true, weight });
-            }
+        let one = fleet.nodes.values().find(|node| node.role == Role::Distribution).expect("it has one").clone();
+        fleet.nodes.clear();
+        for (number, weight) in (1..).zip([100.0, 100.0, 1.0, 1.0, 1.0, 1.0]) {
+            let (id, mut node) = (NodeId::new(format!("dist-{number}")).expect("valid"), one.clone());
+            node.rtsp.set_port(number);
+            node.serves = true;
+            fleet.nodes.insert(id.clone(), node);
+            said.insert(id, Word { is_open: true, weight });
         }
-        fleet.nodes.retain(|id, _| said.contains_key(id));
         nodes.tell(&fleet, &said);
-        for role in [Role::Ingestion, Role::Distribution] {
-            let mut near = 0;
-            for stream in 0..300 {
-                let first = nodes.in_order(role, &format!("cam{stream}")).swap_remove(0);
-                assert!(first.is_open);
-                near += usize::from(first.weight > 1.0);
-                *lock(&nodes.seen).held.entry(first.rtsp).or_default() += 1;
-            }
-            assert!(near >= 280, "{near} of 300 {role}");
+        let (mut near, mut held) = (0, Vec::new());
+        for stream in 0..300 {
+            let first = nodes.in_order(&format!("cam{stream}")).swap_remove(0);
+            assert!(first.is_open);
+            near += usize::from(first.weight > 1.0);
+            held.push(nodes.hold(first.rtsp));
         }
+        assert!(near >= 280, "{near} of 300");
     }
 }

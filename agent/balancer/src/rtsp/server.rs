@@ -1,7 +1,7 @@
 //! The process: listens, lets connections in, and ends when it was succeeded and the last one has left.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener as Socket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as Listener};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -9,21 +9,22 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
+use mtxfleet_connection::{Call, Errand, Logins, Socket, Splice, Successor};
 use mtxfleet_publish::{Publishing, Status};
 use mtxfleet_relay::{Shared, SharedConfig, worker};
-use mtxfleet_wire::{Role, StreamName};
+use mtxfleet_wire::StreamName;
 use socket2::{Domain, Protocol, Type};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::cameras;
 use super::gate::{Client, Counted, Gate};
 use super::nodes::Nodes;
 use super::process::{Bind, Settings, Who};
-use super::succession::{self, Successors};
+use super::record::Teller;
+use super::succession::{self, Calls};
 use super::tls::Certificate;
 use super::upstream::Viewers;
 use crate::agents::Agents;
@@ -32,7 +33,7 @@ use crate::agents::Agents;
 const HEAR_FIRST: Duration = Duration::from_secs(3);
 
 /// After an error of `accept` that comes back at once (no file descriptor is left).
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 const METRICS_AGAIN: Duration = Duration::from_secs(1);
 
@@ -68,18 +69,19 @@ pub async fn run(settings: Settings, dir: &Path) -> io::Result<()> {
 
     let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
     let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
-    let viewers = Viewers::new(Arc::clone(&nodes));
+    let (viewers, successor) = (Viewers::new(Arc::clone(&nodes)), Successor::at(succession::path(dir)));
     let shared = Shared::new(SharedConfig {
         upstream: upstream(&settings, &nodes, &viewers).await?,
         linger: LINGER,
         max_streams: max,
+        successor: successor.clone(),
     });
-    let publishing = cameras::hold(&nodes, max);
-    let gate = Gate { nodes, viewers, shared, counted: Counted::default() };
+    let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
+    let gate = Gate { nodes, viewers, shared, counted: Counted::default(), successor, logins: Logins::default() };
+    let publishing = cameras::hold(&gate, max);
     let server = Arc::new(Server { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) });
-    let sockets = listen(&settings.binds, succession::succeed(dir)?)?;
-    let successors = Successors::listen(dir)?;
-    let (succeeded, connections) = (CancellationToken::new(), TaskTracker::new());
+    let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
+    let calls = Calls::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {
         let listener = TcpListener::from_std(socket.try_clone()?)?;
         tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "RTSP is served");
@@ -87,20 +89,24 @@ pub async fn run(settings: Settings, dir: &Path) -> io::Result<()> {
         tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
     }
     if let Some(listen) = settings.metrics {
-        tokio::spawn(succeeded.clone().run_until_cancelled_owned(show_metrics(listen, server)));
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(show_metrics(listen, Arc::clone(&server))));
     }
-    successors.wait(&settings.identity()?, &sockets).await?;
-    succeeded.cancel();
-    drop((successors, sockets));
-    connections.close();
-    tracing::info!(connections = connections.len(), "another process takes new connections; this one keeps its own");
-    connections.wait().await;
-    tracing::info!("the last connection has ended");
+    let identity = settings.identity()?;
+    let serving = async {
+        let take_over = |errand, call| drop(connections.spawn(Arc::clone(&server).take_over(errand, call)));
+        calls.answer(&identity, sockets, take_over).await;
+        succeeded.cancel();
+        connections.close();
+        tracing::info!(connections = connections.len(), "this process takes no new connections");
+        connections.wait().await;
+    };
+    Teller::new(&settings, &server.gate, &server.publishing)?.during(serving).await;
+    tracing::info!("the last connection has ended, or is another process's");
     Ok(())
 }
 
 /// One socket for each address, those of the process before where it had them.
-fn listen(binds: &[Bind], inherited: Vec<Socket>) -> io::Result<Vec<Socket>> {
+fn listen(binds: &[Bind], inherited: Vec<Listener>) -> io::Result<Vec<Listener>> {
     let mut inherited: Vec<_> = inherited.into_iter().map(|socket| (socket.local_addr().ok(), socket)).collect();
     let socket = |bind: &Bind| {
         if let Some(at) = inherited.iter().position(|(address, _)| *address == Some(bind.address)) {
@@ -112,7 +118,7 @@ fn listen(binds: &[Bind], inherited: Vec<Socket>) -> io::Result<Vec<Socket>> {
     binds.iter().map(socket).collect()
 }
 
-fn listen_at(address: SocketAddr) -> io::Result<Socket> {
+fn listen_at(address: SocketAddr) -> io::Result<Listener> {
     let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     // HAProxy may have had the port until now, and closes it when it is reloaded.
@@ -153,27 +159,37 @@ impl Server {
     async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         Shared::prepare(&socket);
         let ends = (socket.local_addr()?, peer);
-        match self.certificate.as_ref().filter(|_| bind.tls) {
-            Some(certificate) => self.serve_plain(bind.who, certificate.accept(socket).await?, ends).await,
-            None => self.serve_plain(bind.who, socket, ends).await,
+        let socket = match self.certificate.as_ref().filter(|_| bind.tls) {
+            Some(certificate) => certificate.accept(socket).await?,
+            None => Socket::Left(socket),
+        };
+        match bind.who {
+            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends }).await,
+            Who::Cameras => self.publishing.serve(socket, peer).await,
         }
     }
 
-    async fn serve_plain<S>(&self, who: Who, mut socket: S, ends: (SocketAddr, SocketAddr)) -> io::Result<()>
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
-        match who {
-            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends }).await,
-            Who::Cameras if !self.gate.nodes.take_cameras_by_tls() => {
-                Arc::clone(&self.publishing).serve(socket, ends.1, BytesMut::new()).await;
-                Ok(())
-            }
-            Who::Cameras => {
-                let (mut node, _held) = self.gate.nodes.connect(Role::Ingestion, "", ends).await?;
-                tokio::io::copy_bidirectional(&mut socket, &mut node).await.map(drop)
-            }
+    /// Serves a connection of the process before this one.
+    async fn take_over(self: Arc<Self>, errand: Errand, call: Call) {
+        let Ok(_place) = self.places.try_acquire() else { return };
+        let served = match errand {
+            Errand::Viewer(admitted) => self.gate.take_over(admitted, call).await,
+            Errand::Camera => self.publishing.take_over(call).await,
+            Errand::Splice => self.pass_on(call).await,
+            Errand::Look | Errand::Retire | Errand::Succeed => return,
+        };
+        if let Err(error) = served {
+            tracing::debug!(%error, "a connection of the process before was not taken, or has ended");
         }
+    }
+
+    async fn pass_on(&self, call: Call) -> io::Result<()> {
+        let splice = Splice::take(call).await?;
+        let _held = match &splice.node {
+            Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.hold(node)),
+            Socket::Right(_) => None,
+        };
+        splice.run(&self.gate.successor).await
     }
 }
 

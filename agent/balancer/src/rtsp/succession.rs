@@ -1,89 +1,49 @@
-//! How one process takes over from another: the listening sockets themselves go over, so that nobody who is connecting is refused. The
-//! old one serves those it has until they leave, and ends.
-//!
-//! At `rtsp.sock` in the balancer's folder it answers one line: `look` with the identity of its settings, `retire` by taking nobody
-//! any more, `succeed` with its sockets as well.
+//! How one process takes over from another, which it calls at `rtsp.sock` in the balancer's folder. The listening sockets go over first,
+//! so that nobody who is connecting is refused. From then on that name is the successor's, and the old one's connections call there, each
+//! for itself ([`mtxfleet_connection::Successor`]). Those through TLS stay until they end; the old process ends with the last one.
 
-use std::io::{self, IoSlice, IoSliceMut, Read as _};
-use std::mem::MaybeUninit;
+use std::io;
 use std::net::TcpListener;
-use std::os::fd::{AsFd as _, BorrowedFd};
-use std::os::unix::net::UnixStream as Blocking;
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use rustix::cmsg_space;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
-};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use mtxfleet_connection::{Call, Errand};
+use tokio::net::UnixListener;
 
-/// It answers in a millisecond unless the machine is busy.
-const TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Two for cameras, two for viewers.
-const MOST_SOCKETS: usize = 8;
-
-fn path(dir: &Path) -> PathBuf {
+pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("rtsp.sock")
 }
 
 /// The identity of the process that runs there; `None` when none does.
 pub(super) async fn look(dir: &Path) -> io::Result<Option<String>> {
-    match ask(dir, "look").await {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => Ok(None),
-        answer => answer.map(|text| Some(text.trim().to_owned())),
-    }
+    Ok(ask(dir, &Errand::Look).await?.map(|(identity, _)| identity))
 }
 
 pub(super) async fn retire(dir: &Path) -> io::Result<()> {
-    ask(dir, "retire").await.map(drop)
-}
-
-async fn ask(dir: &Path, word: &str) -> io::Result<String> {
-    let asking = async {
-        let mut stream = UnixStream::connect(path(dir)).await?;
-        stream.write_all(format!("{word}\n").as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
-    };
-    tokio::time::timeout(TIMEOUT, asking).await?
+    ask(dir, &Errand::Retire).await.map(drop)
 }
 
 /// The sockets of the process that runs there, which takes nobody from now on; none when none does.
-pub(super) fn succeed(dir: &Path) -> io::Result<Vec<TcpListener>> {
-    let mut stream = match Blocking::connect(path(dir)) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
-            return Ok(Vec::new());
-        }
-        stream => stream?,
-    };
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    io::Write::write_all(&mut stream, b"succeed\n")?;
-    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_SOCKETS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut byte = [0];
-    recvmsg(&stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let mut sockets = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(files) = message {
-            sockets.extend(files.map(TcpListener::from));
-        }
-    }
-    // Until it has said that it accepts no more.
-    _ = stream.read_to_end(&mut Vec::new());
-    Ok(sockets)
+pub(super) async fn succeed(dir: &Path) -> io::Result<Vec<TcpListener>> {
+    Ok(ask(dir, &Errand::Succeed).await?.map(|(_, sockets)| sockets).unwrap_or_default())
 }
 
-/// Where the others ask.
-#[derive(Debug)]
-pub(super) struct Successors(UnixListener);
+async fn ask(dir: &Path, errand: &Errand) -> io::Result<Option<(String, Vec<TcpListener>)>> {
+    let (identity, files) = match Call::to(&path(dir), errand).await {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
+            return Ok(None);
+        }
+        call => call?.hear().await?,
+    };
+    Ok(Some((identity, files.into_iter().map(TcpListener::from).collect())))
+}
 
-impl Successors {
-    /// From now on this process is the one that is asked.
+/// Where the others call.
+#[derive(Debug)]
+pub(super) struct Calls(UnixListener);
+
+impl Calls {
+    /// From now on this process is the one that is called.
     pub(super) fn listen(dir: &Path) -> io::Result<Self> {
         let (path, new) = (path(dir), dir.join("rtsp.sock.new"));
         _ = std::fs::remove_file(&new);
@@ -92,35 +52,28 @@ impl Successors {
         Ok(Self(listener))
     }
 
-    /// Waits until this process is to take nobody any more.
-    pub(super) async fn wait(&self, identity: &str, sockets: &[TcpListener]) -> io::Result<()> {
+    /// Answers until this process is to take nobody any more. Connections of those before it go to `take_over`.
+    pub(super) async fn answer(self, identity: &str, sockets: Vec<TcpListener>, take_over: impl Fn(Errand, Call)) {
         loop {
-            let (stream, _) = self.0.accept().await?;
-            let mut stream = BufReader::new(stream);
-            let mut word = String::new();
-            let read = tokio::time::timeout(TIMEOUT, stream.read_line(&mut word)).await;
-            if !matches!(read, Ok(Ok(_))) {
+            let Ok((stream, _)) = self.0.accept().await else {
+                tokio::time::sleep(super::server::ACCEPT_AGAIN).await;
                 continue;
-            }
-            let mut stream = stream.into_inner();
-            match word.trim() {
-                "succeed" if hand_over(&stream, sockets).is_ok() => return Ok(()),
-                "retire" => return Ok(()),
-                "look" => _ = stream.write_all(identity.as_bytes()).await,
-                _ => {}
+            };
+            let mut call = Call::from(stream);
+            match call.hear().await.map(|(errand, _)| errand) {
+                Ok(Errand::Look) => _ = call.say(&identity, &[]).await,
+                Ok(Errand::Retire) => return drop(call.say(&identity, &[]).await),
+                Ok(Errand::Succeed) => {
+                    let files: Vec<_> = sockets.iter().map(TcpListener::as_fd).collect();
+                    if call.say(&identity, &files).await.is_ok() {
+                        return;
+                    }
+                }
+                Ok(errand) => take_over(errand, call),
+                Err(error) => tracing::info!(%error, "a call is not understood"),
             }
         }
     }
-}
-
-fn hand_over(stream: &UnixStream, sockets: &[TcpListener]) -> io::Result<()> {
-    let files: Vec<BorrowedFd<'_>> = sockets.iter().take(MOST_SOCKETS).map(TcpListener::as_fd).collect();
-    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(MOST_SOCKETS))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&files));
-    // One byte has room in the empty buffer.
-    sendmsg(stream, &[IoSlice::new(b"!")], &mut control, SendFlags::empty())?;
-    Ok(())
 }
 
 #[cfg(test)]
@@ -134,19 +87,11 @@ mod tests {
         let at = old.local_addr().expect("bound");
         let _connecting = std::net::TcpStream::connect(at).expect("it listens");
         assert_eq!(look(dir.path()).await.expect("nobody runs"), None);
-        let successors = Successors::listen(dir.path()).expect("a socket");
-        let sockets = [old];
-        let (looked, _) = tokio::join!(look(dir.path()), async {
-            // It is looked at, and goes on.
-            tokio::time::timeout(TIMEOUT / 4, successors.wait("one", &sockets)).await
+        let answering = Calls::listen(dir.path()).expect("a socket").answer("one", vec![old], |_, _| {});
+        let ((), taken) = tokio::join!(answering, async {
+            assert_eq!(look(dir.path()).await.expect("it answers").as_deref(), Some("one"));
+            succeed(dir.path()).await.expect("handed over")
         });
-        assert_eq!(looked.expect("it answers").as_deref(), Some("one"));
-
-        let folder = dir.path().to_owned();
-        let succeeding = tokio::task::spawn_blocking(move || succeed(&folder));
-        successors.wait("one", &sockets).await.expect("it is succeeded");
-        drop((successors, sockets));
-        let taken = succeeding.await.expect("it ends").expect("handed over");
         assert_eq!(taken[0].local_addr().expect("bound"), at);
         taken[0].accept().expect("who waited is there");
         assert_eq!(look(dir.path()).await.expect("nobody runs"), None);

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use mtxfleet_connection::Socket;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
@@ -25,8 +25,8 @@ impl Certificate {
         Ok(Self { file: file.to_owned(), read: Mutex::new((changed(file), acceptor(file)?)) })
     }
 
-    pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, socket: S) -> io::Result<TlsStream<S>> {
-        timeout(HANDSHAKE, self.acceptor().accept(socket)).await?
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
+        Ok(Socket::Right(Box::new(timeout(HANDSHAKE, self.acceptor().accept(socket)).await??)))
     }
 
     fn acceptor(&self) -> TlsAcceptor {

@@ -10,11 +10,12 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_door};
-use mtxfleet_wire::{Role, StreamName};
+use mtxfleet_connection::node;
+use mtxfleet_wire::StreamName;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::link::{self, Ends};
 use super::nodes::Nodes;
 
 /// A leg that is asked for again so soon had no luck at the node where the last one went.
@@ -24,11 +25,25 @@ const SOON: Duration = Duration::from_secs(15);
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 /// What a viewer showed when he was let in.
-#[derive(Debug, Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Access {
-    pub login: Option<Credentials>,
+    /// User and password.
+    pub login: Option<(String, String)>,
     pub query: String,
-    pub client: Ends,
+    pub client: SocketAddr,
+}
+
+impl Access {
+    fn credentials(&self) -> Option<Credentials> {
+        self.login.clone().map(|(user, password)| Credentials { user, password })
+    }
+}
+
+/// Logins reach no log.
+impl std::fmt::Debug for Access {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Access").field("client", &self.client).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]
@@ -108,7 +123,7 @@ struct Upstream {
 impl Upstream {
     async fn enter(&self, named: Option<&str>, apart: bool) -> io::Result<Pass> {
         let nodes = &self.viewers.nodes;
-        let (node, Access { login, query, client }) = {
+        let (node, access) = {
             let mut streams = self.viewers.lock();
             let stream = streams.get_mut(&self.stream).ok_or_else(|| io::Error::other("nobody watches it any more"))?;
             let access = stream.viewers.last().map(|viewer| viewer.access.clone());
@@ -122,21 +137,21 @@ impl Upstream {
             };
             (node, access)
         };
-        let pass = |rtsp: String| Pass { rtsp, login, query };
+        let pass = |rtsp: String| Pass { rtsp, login: access.credentials(), query: access.query.clone() };
         // A name is looked up by who connects.
         let Ok(address) = node.parse() else { return Ok(pass(node)) };
-        let (tls, told) = (nodes.has_tls(address), nodes.told(client));
+        let (tls, told) = (nodes.has_tls(address), nodes.told(access.client));
         if !tls && told.is_none() {
             return Ok(pass(node));
         }
-        let server = link::open(address, tls, told).await;
+        let server = node::open(address, tls, told).await;
         let door = open_door(server.inspect_err(|_| nodes.failed(address))?).await?;
         Ok(pass(door.to_string()))
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
         let vain = stream.last.filter(|(_, at)| apart || at.elapsed() < SOON).map(|(node, _)| node);
-        let order = self.viewers.nodes.in_order(Role::Distribution, self.stream.as_str());
+        let order = self.viewers.nodes.in_order(self.stream.as_str());
         let best = order.iter().find(|node| node.is_open && Some(node.rtsp) != vain).or_else(|| order.first());
         let node = best.ok_or_else(|| io::Error::other("no distribution node is known"))?.rtsp;
         stream.last = Some((node, Instant::now()));
@@ -152,7 +167,7 @@ impl Entrance for Upstream {
     fn refused(&self, pass: &Pass) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
-        let is_his = |viewer: &Viewer| viewer.access.login == pass.login && viewer.access.query == pass.query;
+        let is_his = |viewer: &Viewer| viewer.access.credentials() == pass.login && viewer.access.query == pass.query;
         // Their turn comes last.
         stream.viewers.sort_by_key(|viewer| !is_his(viewer));
         let since =
@@ -173,14 +188,14 @@ mod tests {
     async fn a_refused_login_gives_way_to_anothers_and_only_when_all_are_refused_for_long_they_log_in_anew() {
         let at: SocketAddr = ([127, 0, 0, 1], 1).into();
         let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
-        let login = |user: &str| Some(Credentials { user: user.to_owned(), password: "secret".to_owned() });
-        let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: (at, at) });
+        let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
+        let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: at });
         let present = ["ann", "bob"].map(add);
         let entrance = viewers.entrance(&stream);
         for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
             assert!(!present.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
             let pass = entrance.pass(None, false).await.expect("a node is known");
-            assert_eq!((pass.login.as_ref(), &*pass.rtsp), (login(user).as_ref(), "127.0.0.1:1"));
+            assert_eq!((pass.login.as_ref().map(|login| &*login.user), &*pass.rtsp), (Some(user), "127.0.0.1:1"));
             entrance.refused(&pass);
             tokio::time::advance(Duration::from_secs(5)).await;
         }

@@ -438,15 +438,22 @@ function picture(name) {
 
 function streams() {
   if (!lines.has("streams")) return;
-  longTable("streams", "stream", ["Stream", "State", "From", "There for", "#Bitrate", "#Workers", "#Viewers", "Read at"],
+  longTable("streams", "stream", ["Stream", "State", "From", "There for", "#Bitrate", "#Workers", "#Viewers", "Read at", "Balancers"],
     of("stream").map(([name, stream]) => {
-      const { owner, since, flowing, ready, why, bitrate, workers, readers, at: places, more } = stream;
+      const { owner, since, flowing, ready, why, bitrate, workers, readers, at: places, more, through = "" } = stream;
       const [state, how] = flowing ? ["delivers", "good"] : !owner ? ["nobody has it", "bad"] : ready ? ["stands still", "bad"] : ["silent", "bad"];
       const age = () => (since > 0 ? span(now - since) : "–");
       const cells = () => [picture(name), [badge(how, state), why && ` ${silence(why)}`],
-        owner ? [owner, stream.pushed && " (publishes)"] : "–", age(), bits(bitrate), String(workers), String(readers), some(places, more) || "–"];
-      return [flowing ? 1 : 0, `${name} ${owner} ${places.join(" ")} ${state}`, () => ({ key: name, madeOf: [stream, age(), lines.get("fleet").watch], cells })];
+        owner ? [owner, stream.pushed && " (publishes)"] : "–", age(), bits(bitrate), String(workers), String(readers), some(places, more) || "–",
+        through || "–"];
+      return [flowing ? 1 : 0, `${name} ${owner} ${places.join(" ")} ${through} ${state}`, () => ({ key: name, madeOf: [stream, age(), lines.get("fleet").watch], cells })];
     }));
+}
+
+function balancers() {
+  const rows = of("balancer").map(([key, served]) => ({ key, madeOf: [served], cells: () => [make("span", "name", key), ...served.map(String)] }));
+  at("balancers").hidden = rows.length === 0;
+  table(at("balancers").querySelector(".table"), "Balancers", ["Balancer", "#Cameras", "#Viewers"], rows);
 }
 
 function workers() {
@@ -472,6 +479,7 @@ function draw() {
   const { cluster, seen_by: seenBy } = lines.get("fleet");
   judge();
   const { total, serving, said } = nodes();
+  balancers();
   streams();
   workers();
   put(at("cluster"), cluster);
@@ -481,7 +489,8 @@ function draw() {
   const part = (id, text) => (at(id).hidden ? [] : make("li", { key: id }, make("a", { href: `#${id}` }, text)));
   const count = (name, what) => several(lines.get(name)?.count ?? 0, what);
   put(at("parts"), make("li", { key: "said" }, said), part("drains", "Drains and moves"), part("distribution", "Distribution"),
-    part("ingestion", "Ingestion"), part("streams", count("streams", "stream")), part("workers", count("workers", "worker")));
+    part("ingestion", "Ingestion"), part("balancers", "Balancers"),
+    part("streams", count("streams", "stream")), part("workers", count("workers", "worker")));
 }
 
 /** Takes an answer in. False where this page is of another version than its agent. */

@@ -42,8 +42,7 @@ struct World {
 }
 
 fn node(number: usize) -> Node {
-    let id = NodeId::new(format!("ingest-{number}")).unwrap();
-    Node { id, rtsp: ([127, 0, 0, 1], 1).into(), is_open: true, is_alive: true }
+    Node::example(number, ([127, 0, 0, 1], 1).into())
 }
 
 impl World {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::BytesMut;
 use rtsp_types::{Message, Method};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpListener;
@@ -13,6 +14,13 @@ use crate::recipe::next;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
+
+impl Node {
+    pub(crate) fn example(number: usize, rtsp: SocketAddr) -> Self {
+        let id = NodeId::new(format!("ingest-{number}")).unwrap();
+        Self { id, rtsp, tls: false, weight: 100.0, is_open: true, is_alive: true }
+    }
+}
 
 async fn node(answer: &'static str) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -31,16 +39,23 @@ async fn node(answer: &'static str) -> Node {
             });
         }
     });
-    Node { id: NodeId::new("ingest-1").unwrap(), rtsp, is_open: true, is_alive: true }
+    Node::example(1, rtsp)
 }
 
 /// A camera's end of a connection that is served.
 async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
     let nodes = watch::channel(Arc::new(vec![node(answer).await])).1;
-    let publishing = Publishing::new(Settings { nodes, send_proxy: false, max_cameras: 1 });
+    let publishing = Publishing::new(Settings {
+        nodes,
+        send_proxy: false,
+        max_cameras: 1,
+        successor: Successor::default(),
+        logins: Logins::default(),
+    });
     let (camera, socket) = duplex(64 * 1024);
     let client = ([192, 0, 2, 1], 5000).into();
-    let served = tokio::spawn(Arc::clone(&publishing).serve(socket, client, BytesMut::new()));
+    let serving = Arc::clone(&publishing);
+    let served = tokio::spawn(async move { drop(serving.serve(Socket::Right(Box::new(socket)), client).await) });
     (publishing, camera, served)
 }
 

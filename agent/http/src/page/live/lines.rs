@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_node::verdict::kinds::FRAMES_LOST;
 use mtxfleet_wire::{
-    CameraFault, CamerasReport, Control, DecisionEffect, DecisionView, DrainReport, HealthReport, HealthView, Liveness,
-    LoadReport, MemberView, MetricView, NodeId, NodeState, OrchestratorView, OutcomeView, Phase, PlanView,
-    PlannedDrain, Problem, Role, ServerHealth, StreamName, StreamView, UnixMillis, WorkerRecord,
+    BalancerRecord, CameraFault, CamerasReport, Control, DecisionEffect, DecisionView, DrainReport, HealthReport,
+    HealthView, Liveness, LoadReport, MemberView, MetricView, NodeId, NodeState, OrchestratorView, OutcomeView, Phase,
+    PlanView, PlannedDrain, Problem, Role, ServerHealth, StreamName, StreamView, Through, UnixMillis, WorkerRecord,
 };
 use serde::Serialize;
 
@@ -55,7 +55,12 @@ pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTre
         lines.add(&format!("node/{}", member.node), &Node::of(member, fleet.at));
         lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(figures));
     }
-    lines.add_streams(now.streams_with_silent(true), moves);
+    let balancers = found.as_ref().and_then(|found| found.as_ref().ok()).map_or(&[][..], |found| &found.balancers);
+    let Through { viewers, cameras } = Through::of(balancers, None);
+    for (balancer, viewers) in viewers {
+        lines.add(&format!("balancer/{balancer}"), &(cameras.get(balancer), viewers));
+    }
+    lines.add_streams(now.streams_with_silent(true), balancers, moves);
     lines.add_workers(found, fleet.at, problems);
     lines.0
 }
@@ -74,11 +79,13 @@ impl Lines {
         }
     }
 
-    fn add_streams(&mut self, views: Vec<StreamView>, moves: &mut Moves) {
+    fn add_streams(&mut self, views: Vec<StreamView>, balancers: &[BalancerRecord], moves: &mut Moves) {
         let mut by_name: BTreeMap<&StreamName, Vec<&StreamView>> = BTreeMap::new();
         views.iter().for_each(|view| by_name.entry(&view.stream.name).or_default().push(view));
-        let streams: Vec<(&StreamName, Stream<'_>)> =
-            by_name.into_iter().map(|(name, views)| (name, Stream::of(&views))).collect();
+        let streams: Vec<(&StreamName, Stream<'_>)> = by_name
+            .into_iter()
+            .map(|(name, views)| (name, Stream::of(&views, &Through::of(balancers, Some(name)))))
+            .collect();
         // Who only tries to get one does not have it.
         let there = streams.iter().filter(|(_, stream)| stream.ready);
         moves.see(there.filter_map(|(name, stream)| Some((*name, stream.owner?, stream.since))));
@@ -335,17 +342,20 @@ struct Stream<'a> {
     /// The first of the nodes that it is read at.
     at: Vec<&'a NodeId>,
     more: usize,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    through: String,
 }
 
 impl<'a> Stream<'a> {
     /// All that nodes say of one stream.
-    fn of(views: &[&'a StreamView]) -> Self {
+    fn of(views: &[&'a StreamView], through: &Through<'_>) -> Self {
         let rank = |view: &&&StreamView| (view.stream.flowing, view.stream.ready, view.stream.claim);
         let owner = views.iter().filter(|view| view.stream.owned).max_by_key(rank);
         // Without an owner it is as good as where it is read.
         let best = owner.or_else(|| views.iter().max_by_key(rank)).map(|view| &view.stream);
         let read_at: Vec<&NodeId> = views.iter().filter(|view| !view.stream.owned).map(|view| &view.node).collect();
         let at: Vec<&NodeId> = read_at.iter().copied().take(NAMED).collect();
+        let readers = views.iter().map(|view| view.stream.readers);
         // One may read at two nodes.
         let legs = views.iter().flat_map(|view| &view.stream.legs);
         Self {
@@ -357,7 +367,8 @@ impl<'a> Stream<'a> {
             why: views.iter().find_map(|view| view.why),
             bitrate: best.and_then(|stream| stream.bitrate).map(|bits| rounded(bits.0)),
             workers: legs.map(|leg| &leg.worker).collect::<BTreeSet<_>>().len(),
-            readers: views.iter().map(|view| view.stream.readers).sum(),
+            readers: readers.chain(through.viewers.values().copied()).fold(0, u32::saturating_add),
+            through: through.to_string(),
             more: read_at.len() - at.len(),
             at,
         }

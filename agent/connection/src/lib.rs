@@ -1,0 +1,45 @@
+//! A balancer's connections, whoever is at their other ends.
+//!
+//! The module tree in reading order: `node` opens one to a node; `logins` notes whom that refuses; `splice` passes one on as it is; `successor` hands one to the process
+//! that has taken over from this one.
+
+pub mod node;
+
+mod logins;
+
+mod splice;
+
+mod successor;
+
+use std::io;
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+
+pub use logins::{Logins, basic};
+pub use splice::Splice;
+pub use successor::{Call, Errand, Successor};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_util::either::Either;
+
+pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
+impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}
+
+/// A plain one, or one through TLS.
+pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
+
+/// Of a plain connection: another process can go on with that.
+#[must_use]
+pub fn file(socket: &Socket) -> Option<BorrowedFd<'_>> {
+    match socket {
+        Either::Left(plain) => Some(plain.as_fd()),
+        Either::Right(_) => None,
+    }
+}
+
+/// A connection that another process has had.
+///
+/// # Errors
+/// When the file is no socket.
+pub fn adopt(file: OwnedFd) -> io::Result<TcpStream> {
+    TcpStream::from_std(file.into())
+}

@@ -1,0 +1,52 @@
+//! What nodes answer to those who want in. MediaMTX tells nobody whom it refuses, and a balancer sees it.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mtxfleet_wire::{Attempt, Mono, Refusal, Refusals};
+use rtsp_types::{Method, Request, StatusCode, headers};
+use tokio::time::Instant;
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Logins(Instant, Arc<Mutex<Refusals>>);
+
+impl Default for Logins {
+    fn default() -> Self {
+        Self(Instant::now(), Arc::default())
+    }
+}
+
+impl Logins {
+    pub fn answered(&self, client: SocketAddr, request: &Request<Vec<u8>>, status: StatusCode) {
+        let publishes = match request.method() {
+            Method::Announce => true,
+            Method::Describe => false,
+            _ => return,
+        };
+        let address = client.ip().to_canonical().to_string();
+        let stream = request.request_uri().map_or("", |url| url.path().trim_matches('/'));
+        let login = request.header(&headers::AUTHORIZATION).map(|shown| basic(shown.as_str()));
+        let user = login.as_ref().map_or("", |login| login.as_ref().map_or("somebody", |(user, _)| user));
+        let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong, or who may not");
+        let mut refusals = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        refusals.note(Mono(self.0.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
+    }
+
+    #[must_use]
+    pub fn refused(&self) -> Vec<Refusal> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).often(Mono(self.0.elapsed()))
+    }
+}
+
+/// User and password of a Basic login (RFC 7617).
+#[must_use]
+pub fn basic(authorization: &str) -> Option<(String, String)> {
+    let (scheme, value) = authorization.split_once(' ')?;
+    let shown = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let shown = String::from_utf8(shown).ok()?;
+    let (user, password) = shown.split_once(':')?;
+    Some((user.to_owned(), password.to_owned()))
+}

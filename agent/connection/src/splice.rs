@@ -1,0 +1,134 @@
+//! Everything between a client and a node, as it comes.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::BytesMut;
+use tokio::io::AsyncWrite as _;
+use tokio_util::io::{poll_read_buf, poll_write_buf};
+
+use crate::{Call, Errand, Socket, Successor, adopt, file};
+
+/// For one read.
+const ROOM: usize = 32 * 1024;
+
+#[derive(Debug)]
+pub struct Splice {
+    pub client: Socket,
+    pub node: Socket,
+    /// Read, and not written yet.
+    pub for_node: BytesMut,
+    pub for_client: BytesMut,
+}
+
+impl Splice {
+    /// Until both have ended, or the successor has them.
+    ///
+    /// # Errors
+    /// When either breaks.
+    pub async fn run(mut self, successor: &Successor) -> io::Result<()> {
+        let are_plain = file(&self.client).is_some() && file(&self.node).is_some();
+        for tries in 0.. {
+            let Self { client, node, for_node, for_client } = &mut self;
+            let mut ended = [false; 2];
+            let passing = poll_fn(|cx| {
+                ended[0] = ended[0] || pass(cx, client, for_node, node)?.is_ready();
+                ended[1] = ended[1] || pass(cx, node, for_client, client)?.is_ready();
+                if ended == [true; 2] { Poll::Ready(Ok(())) } else { Poll::Pending }
+            });
+            let call = tokio::select! {
+                ended = passing => return ended,
+                call = successor.call(&Errand::Splice, tries), if are_plain => call,
+            };
+            match self.give(call).await {
+                Ok(()) => break,
+                Err(error) => tracing::info!(%error, "a connection stays with this process for now"),
+            }
+        }
+        Ok(())
+    }
+
+    async fn give(&mut self, mut call: Call) -> io::Result<()> {
+        let files: Vec<_> = [&self.client, &self.node].into_iter().filter_map(file).collect();
+        call.say(&[&self.for_node[..], &self.for_client[..]], &files).await?;
+        call.give().await
+    }
+
+    /// From the process before this one.
+    ///
+    /// # Errors
+    /// When it stays there.
+    pub async fn take(mut call: Call) -> io::Result<Self> {
+        let (pending, files) = call.hear::<[Vec<u8>; 2]>().await?;
+        let [client, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+        let [for_node, for_client] = pending.map(|bytes| BytesMut::from(&bytes[..]));
+        let taken =
+            Self { client: Socket::Left(adopt(client)?), node: Socket::Left(adopt(node)?), for_node, for_client };
+        call.take().await.map(|()| taken)
+    }
+}
+
+/// One way, until its end.
+fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut Socket) -> Poll<io::Result<()>> {
+    loop {
+        while !read.is_empty() {
+            if ready!(poll_write_buf(Pin::new(&mut *to), cx, read))? == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+        }
+        ready!(Pin::new(&mut *to).poll_flush(cx))?;
+        read.reserve(ROOM);
+        if ready!(poll_read_buf(Pin::new(&mut *from), cx, read))? == 0 {
+            return Pin::new(to).poll_shutdown(cx);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream, UnixListener};
+
+    use super::*;
+
+    async fn pair() -> io::Result<(TcpStream, Socket)> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        Ok((TcpStream::connect(listener.local_addr()?).await?, Socket::Left(listener.accept().await?.0)))
+    }
+
+    #[tokio::test]
+    async fn no_byte_is_lost_with_a_successor_that_fails_at_first_and_then_takes_over() -> io::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("socket");
+        let (listener, successor) = (UnixListener::bind(&path)?, Successor::at(path));
+        let ((mut viewer, client), (mut server, node)) = (pair().await?, pair().await?);
+        let old = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::from(&b"first"[..]) };
+        successor.has_come.cancel();
+        // More than sockets hold: some of it is on its way through the old one.
+        let sent: Vec<u8> = (0..16 << 20).map(|at: u32| (at % 251) as u8).collect();
+        let sends = async {
+            server.write_all(&sent).await?;
+            server.shutdown().await
+        };
+        let reads = async {
+            let mut read = Vec::new();
+            old.run(&successor).await?;
+            viewer.shutdown().await?;
+            viewer.read_to_end(&mut read).await.map(|_| read)
+        };
+        let new = async {
+            drop(listener.accept().await?);
+            let mut call = Call::from(listener.accept().await?.0);
+            assert_eq!(call.hear::<Errand>().await?.0, Errand::Splice);
+            Splice::take(call).await?.run(&Successor::default()).await
+        };
+        let all = async { tokio::try_join!(sends, reads, new) };
+        let ((), read, ()) = tokio::time::timeout(Duration::from_secs(60), all).await??;
+        assert!(read.strip_prefix(b"first") == Some(&sent[..]), "{} bytes", read.len());
+        Ok(())
+    }
+}

@@ -1,0 +1,114 @@
+//! A camera goes to the process that has taken over: its connection, that to its node, and what is kept of it. Neither notices.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_connection::{Call, Errand, Socket, adopt, file};
+use mtxfleet_relay::message::parse;
+use mtxfleet_wire::{Mono, NodeId};
+use rtsp_types::{Message, Request};
+use serde::{Deserialize, Serialize};
+
+use super::{Beginning, Done, Held};
+use crate::Publishing;
+use crate::recipe::{self, Connection, Recipe};
+
+#[derive(Serialize, Deserialize)]
+struct Told {
+    client: SocketAddr,
+    announce: Vec<u8>,
+    setups: Vec<(Vec<u8>, u8)>,
+    record: Vec<u8>,
+    /// As the camera knows it, what it sent of its next packet, and what it is owed.
+    session: Option<String>,
+    read: Vec<u8>,
+    answers: Vec<u8>,
+    node: NodeId,
+    node_session: Option<String>,
+    node_read: Vec<u8>,
+    /// How old each piece of the ring is, and how long. Their bytes follow.
+    kept: Vec<(Duration, usize)>,
+}
+
+impl Held {
+    pub(super) fn call_successor(&mut self, tries: u32) {
+        if file(&self.camera).is_some() {
+            let successor = self.publishing.settings.successor.clone();
+            self.tasks.spawn(async move { (0, Done::Called(successor.call(&Errand::Camera, tries).await, tries)) });
+        }
+    }
+
+    pub(super) async fn give(&mut self, mut call: Call) -> io::Result<()> {
+        let leg = match &self.legs[..] {
+            [(leg, _)] if self.plan.is_settled() && leg.is_level(&self.ring) && self.gone.is_none() => leg,
+            _ => return Err(io::Error::other("it is between two nodes, or its node is behind")),
+        };
+        let files = file(&self.camera).zip(file(&leg.connection.socket));
+        let files: [_; 2] = files.ok_or_else(|| io::Error::other("its node speaks TLS"))?.into();
+        let (now, recipe) = (self.publishing.now(), &self.recipe);
+        let told = Told {
+            client: recipe.client,
+            announce: recipe::bytes(&recipe.announce),
+            setups: recipe.setups.iter().map(|(setup, channel)| (recipe::bytes(setup), *channel)).collect(),
+            record: recipe::bytes(&recipe.record),
+            session: self.session.clone(),
+            read: self.read.to_vec(),
+            answers: self.answers.to_vec(),
+            node: leg.node.clone(),
+            node_session: leg.connection.session.clone(),
+            node_read: leg.connection.read.to_vec(),
+            kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
+        };
+        let kept = self.ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
+        call.say(&told, &files).await?;
+        call.send(&kept, &[]).await?;
+        call.give().await
+    }
+}
+
+pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> io::Result<()> {
+    let (told, files) = call.hear::<Told>().await?;
+    let (kept, _) = call.receive().await?;
+    let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+    let setups = told.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+    let recipe = Recipe {
+        client: told.client,
+        send_proxy: publishing.settings.send_proxy,
+        announce: request(&told.announce)?,
+        setups: setups.collect::<io::Result<_>>()?,
+        record: request(&told.record)?,
+    };
+    if publishing.holds(recipe::path(&recipe.announce)) {
+        return Err(io::Error::other("a later one publishes for it"));
+    }
+    let beginning = Beginning {
+        camera: Socket::Left(adopt(camera)?),
+        recipe,
+        connection: Connection {
+            socket: Socket::Left(adopt(node)?),
+            read: told.node_read[..].into(),
+            session: told.node_session,
+        },
+        connected: publishing.connected(&told.node),
+        read: Default::default(),
+        place: Some(Arc::clone(&publishing.places).try_acquire_owned().map_err(io::Error::other)?),
+    };
+    call.take().await?;
+    let (mut held, now, mut kept) = (Held::new(publishing, beginning), publishing.now(), &kept[..]);
+    for (age, length) in told.kept {
+        held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
+        held.keep_packets(Mono(now.0.saturating_sub(age)));
+    }
+    held.legs[0].0.has_all_of(&held.ring);
+    (held.session, held.read, held.answers) = (told.session, told.read[..].into(), told.answers[..].into());
+    held.run().await
+}
+
+fn request(bytes: &[u8]) -> io::Result<Request<Vec<u8>>> {
+    match parse(bytes)? {
+        Some((Message::Request(request), _)) => Ok(request),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}

@@ -1,0 +1,58 @@
+//! Nodes of either role are drained, killed and frozen behind `mtxfleet balancer`, at random moments, under cameras that publish with a
+//! keyframe each 1, 4 and 10 s. Each has an RTSP viewer and a worker; so have two more cameras, which come through HAProxy.
+//!
+//! `MTXFLEET_BENCH_CRASHES` sets how many drains, and how many crashes, each role has (50). Half of the crashes are freezes.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use mtxfleet_leader::random::Random;
+use mtxfleet_tests::lab::last_hop::{Chain, Event, Fate, Stage};
+use mtxfleet_tests::server_binary;
+use mtxfleet_wire::Role;
+
+use crate::figure::{Figure, number};
+
+const GOPS: [u64; 3] = [25, 100, 250];
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+pub async fn run() -> Result<()> {
+    let count = number("MTXFLEET_BENCH_CRASHES", 50)?;
+    let server = tokio::task::spawn_blocking(server_binary::find).await??;
+    let of = format!("{count} drains and {count} crashes of nodes of each role, {}", server.kind);
+    let mut stage = Stage::start(server, &GOPS).await?;
+    let haproxy = [stage.lab.balancer.ingest, stage.lab.balancer.live];
+    let start = async |stream| Chain::start(&stage.lab, haproxy, stream, GOPS[0]).await;
+    let controls = <[_; 2]>::from(tokio::try_join!(start("plain1"), start("plain2"))?);
+    let mut random = Random::new(1);
+    for round in 0..count {
+        let stream = format!("cam{}", 1 + round % GOPS.len());
+        let crash = if round % 2 == 0 { Event::Kill } else { Event::Freeze };
+        for (event, role) in
+            [Event::Drain, crash].into_iter().flat_map(|event| [(event, Role::Ingestion), (event, Role::Distribution)])
+        {
+            tokio::time::sleep(Duration::from_millis(random.next() % 1_000)).await;
+            let node = stage.happen(event, role, &stream).await?;
+            eprintln!("round {} of {count}: {event:?} of {node}, which had {stream}", round + 1);
+        }
+    }
+    let held = stage.finish().await?;
+    let controls = futures::future::try_join_all(controls.map(Chain::finish)).await?;
+    let both = |what: &str, unit, figure: fn(&Fate) -> u64| {
+        let sum = |fates: &[Fate]| fates.iter().map(figure).sum::<u64>() as f64;
+        Figure::new(format!("{what}, {of}"), sum(&held), unit, "0")
+            .beside("two cameras through HAProxy", sum(&controls))
+            .print();
+    };
+    both("cameras cut off", "times", |fate| fate.camera_cut_off);
+    both("viewers cut off", "times", |fate| fate.viewer_cut_off);
+    both("frames that workers lack", "frames", |fate| fate.worker.lost);
+    both("frames that viewers lack", "frames", |fate| fate.viewer.lost);
+    let sent = held.iter().map(|fate| fate.viewer.sent).sum::<u64>() as f64;
+    Figure::new(format!("frames sent to viewers, {of}"), sent, "frames", "none").print();
+    let pause = held.iter().map(|fate| fate.viewer.longest_pause_ms).max().unwrap_or_default() as f64;
+    Figure::new(format!("longest pause of a viewer, {of}"), pause, "ms", "none").print();
+    ensure!(held.iter().all(Fate::noticed_nothing), "{held:#?}");
+    ensure!(!controls.iter().all(Fate::noticed_nothing), "nobody noticed anything through HAProxy either");
+    Ok(())
+}

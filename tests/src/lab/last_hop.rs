@@ -1,0 +1,183 @@
+//! Cameras, viewers and workers that come through `mtxfleet balancer`, and what may happen to the nodes behind it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use mtxfleet_ai_client::StreamConfig;
+use mtxfleet_wire::{DrainOutcome, NodeId, Role};
+
+use super::fleet_balancer::FleetBalancer;
+use super::node::Settings;
+use super::reader::ReconnectingReader;
+use super::wait::{PATIENCE, wait_for};
+use super::worker::Worker;
+use super::{Lab, drain};
+use crate::compare::{Comparison, compare};
+use crate::odd_camera::{Habit, OddCamera};
+use crate::server_binary::ServerBinary;
+
+const WITHIN: Duration = Duration::from_secs(90);
+
+/// A reader that has all but so many of its camera's frames is level with it.
+const UNDER_WAY: usize = 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    Drain,
+    /// Of MediaMTX and its agent, as the next one.
+    Kill,
+    Freeze,
+}
+
+/// One camera, with a viewer and a worker.
+#[derive(Debug)]
+pub struct Chain {
+    pub stream: String,
+    camera: OddCamera,
+    viewer: ReconnectingReader,
+    worker: Worker,
+}
+
+/// What became of its frames and connections.
+#[derive(Debug, Clone)]
+pub struct Fate {
+    pub camera_cut_off: u64,
+    pub viewer_cut_off: u64,
+    pub viewer: Comparison,
+    pub worker: Comparison,
+}
+
+impl Fate {
+    #[must_use]
+    pub const fn noticed_nothing(&self) -> bool {
+        self.camera_cut_off + self.viewer_cut_off == 0 && self.viewer.is_perfect() && self.worker.is_perfect()
+    }
+}
+
+impl Chain {
+    /// Through a balancer that has these ports for cameras and for readers.
+    ///
+    /// # Errors
+    /// When the camera is not taken, or nobody gets it.
+    pub async fn start(lab: &Lab, [ingest, live]: [SocketAddr; 2], stream: &str, gop: u64) -> Result<Self> {
+        let start = async || OddCamera::start(ingest, stream, Habit::Gop(gop)).await;
+        let camera = wait_for("a node for the camera", PATIENCE, start).await?;
+        let config = lab.worker_config(&format!("worker-{stream}"), stream);
+        let worker = Worker::open(StreamConfig { url: format!("rtsp://{live}"), ..config }).await?;
+        let viewer = ReconnectingReader::start(&format!("rtsp://{live}/{stream}"));
+        let receives = async || viewer.receives().then_some(()).ok_or("none");
+        wait_for(format!("frames at the viewer of {stream}"), PATIENCE, receives).await?;
+        Ok(Self { stream: stream.to_owned(), camera, viewer, worker })
+    }
+
+    /// Until viewer and worker have a frame that the camera has not sent yet.
+    ///
+    /// # Errors
+    /// When they get none.
+    pub async fn go_on(&self) -> Result<()> {
+        let before = self.camera.sent.pictures().len() + UNDER_WAY;
+        wait_for(format!("new frames of {}", self.stream), WITHIN, async || {
+            let sent = self.camera.sent.pictures();
+            for (who, frames) in [("viewer", self.viewer.so_far()), ("worker", self.worker.so_far())] {
+                let last = frames.last().map(|frame| frame.hash);
+                ensure!(sent.iter().skip(before).any(|sent| Some(sent.hash) == last), "none at its {who}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// # Errors
+    /// When nothing can be compared.
+    pub async fn finish(self) -> Result<Fate> {
+        self.go_on().await?;
+        let (viewer, worker) = tokio::join!(self.viewer.stop(), self.worker.stop());
+        let sent = self.camera.sent.pictures();
+        Ok(Fate {
+            camera_cut_off: self.camera.times_cut_off(),
+            viewer_cut_off: viewer.ends.len() as u64,
+            viewer: compare(&sent, &viewer.arrivals, viewer.ended)?,
+            worker: compare(&sent, &worker.arrivals, worker.ended)?,
+        })
+    }
+}
+
+/// Two ingestion and three distribution nodes behind a balancer.
+#[derive(Debug)]
+pub struct Stage {
+    pub chains: Vec<Chain>,
+    pub balancer: FleetBalancer,
+    pub lab: Lab,
+}
+
+impl Stage {
+    /// With a chain for each length of a group of pictures, `cam1` first.
+    ///
+    /// # Errors
+    /// When a part does not come up.
+    pub async fn start(server: ServerBinary, gops: &[u64]) -> Result<Self> {
+        let lab = Lab::builder().ingestion(2).settings(Settings::demo()).server(server).start().await?;
+        let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
+        let balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
+        let chain = async |(number, gop): (usize, &u64)| {
+            Chain::start(&lab, [balancer.ingest, balancer.live], &format!("cam{number}"), *gop).await
+        };
+        let chains = futures::future::try_join_all((1..).zip(gops).map(chain)).await?;
+        Ok(Self { chains, balancer, lab })
+    }
+
+    /// To the node of this role that the balancer has for that stream. When all have gone on, it is brought back.
+    ///
+    /// # Errors
+    /// When somebody does not go on, or it does not come back.
+    pub async fn happen(&mut self, event: Event, role: Role, stream: &str) -> Result<NodeId> {
+        let id = wait_for(format!("one {role} node for {stream}"), WITHIN, async || self.node_of(role, stream).await)
+            .await?;
+        let node = self.lab.node_mut(&id)?;
+        match event {
+            Event::Drain => {
+                let record = drain::run(&node.agent, "test", WITHIN, |_| {}).await?;
+                ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
+            }
+            Event::Kill => [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.kill()),
+            Event::Freeze => {
+                [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.freeze())
+            }
+        }
+        futures::future::try_join_all(self.chains.iter().map(Chain::go_on)).await?;
+        let node = self.lab.node_mut(&id)?;
+        if event == Event::Drain {
+            node.agent.undrain().await?.with_context(|| format!("{id} does not come back"))?;
+        } else {
+            node.agent.process.kill();
+            node.server.process.kill();
+            node.server.process.restart()?;
+            node.server.wait_ready().await?;
+            node.restart_agent().await?;
+        }
+        self.lab.wait_in_service(&id, PATIENCE).await?;
+        self.balancer.wait_open(std::slice::from_ref(&id)).await?;
+        Ok(id)
+    }
+
+    async fn node_of(&self, role: Role, stream: &str) -> Result<NodeId> {
+        let mut found = Vec::new();
+        for node in self.lab.of_role(role) {
+            let mut here = node.agent.streams().await?.into_iter().filter(|view| view.node == node.id);
+            let Some(view) = here.find(|view| view.stream.name.as_str() == stream) else { continue };
+            let is_read = view.stream.legs.iter().any(|leg| leg.worker.as_str().starts_with("lb-1-"));
+            if if role == Role::Ingestion { view.stream.owned } else { is_read } {
+                found.push(view.node);
+            }
+        }
+        ensure!(found.len() == 1, "{found:?}");
+        Ok(found.remove(0))
+    }
+
+    /// # Errors
+    /// As [`Chain::finish`].
+    pub async fn finish(&mut self) -> Result<Vec<Fate>> {
+        futures::future::try_join_all(self.chains.drain(..).map(Chain::finish)).await
+    }
+}

@@ -1,0 +1,101 @@
+//! Cameras and viewers that come by RTSP through `mtxfleet balancer`: one connection, whatever becomes of nodes, of their camera, and of the
+//! balancer's program.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use mtxfleet_tests::compare::compare;
+use mtxfleet_tests::lab::camera::CameraKind;
+use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::lab::last_hop::{Event, Stage};
+use mtxfleet_tests::lab::relay::FfmpegReader;
+use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::lab::{self, Lab, operator};
+use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, VideoCodec};
+use mtxfleet_tests::server_binary::{self, ServerBinary};
+use mtxfleet_wire::Role;
+
+/// MediaMTX disconnects everybody at once.
+const CAMERA_AWAY_FOR: Duration = Duration::from_secs(12);
+
+pub async fn nobody_notices_an_upgrade_nor(server: ServerBinary, events: &[(Event, Role)]) -> Result<()> {
+    let _turn = lab::turn().await;
+    let mut stage = Stage::start(server, &[25]).await?;
+    stage.balancer.upgrade(&stage.lab).await?;
+    // The successor has them, and says so.
+    for (command, said) in [("status", "lb-1 1 1"), ("streams", "camera at lb-1, 1 watching at lb-1")] {
+        wait_for(format!("`{command}` to say `{said}`"), PATIENCE, async || -> Result<()> {
+            let (_, printed) =
+                operator::mtxfleet(&stage.lab.token, &[command, "--agent", &stage.lab.nodes[0].agent.url()]).await?;
+            ensure!(printed.split_whitespace().collect::<Vec<_>>().join(" ").contains(said), "{printed}");
+            Ok(())
+        })
+        .await?;
+    }
+    for (event, role) in events {
+        stage.happen(*event, *role, "cam1").await?;
+    }
+    for fate in stage.finish().await? {
+        ensure!(fate.noticed_nothing(), "{fate:#?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_notices_that_nodes_of_either_role_are_drained_killed_and_frozen() {
+    let events = [Event::Drain, Event::Kill, Event::Freeze];
+    let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
+    let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
+    nobody_notices_an_upgrade_nor(server, events.as_flattened()).await.expect("nobody is cut off");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn viewers_go_on_with_their_numbers_through_upgrades_and_wait_for_their_camera() {
+    let _turn = lab::turn().await;
+    stay_connected().await.expect("nobody is cut off");
+}
+
+async fn stay_connected() -> Result<()> {
+    let mut lab = Lab::builder().distribution(1).cameras([CameraKind::H264WithAudio]).start().await?;
+    let nodes: Vec<_> = lab.of_role(Role::Distribution).map(|node| node.id.clone()).collect();
+    let mut balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
+    let truth = lab.record_camera("cam1").await?;
+    wait_for("the recording to begin", PATIENCE, async || truth.receives().then_some(()).ok_or("not yet")).await?;
+
+    let url = format!("rtsp://{}/cam1", balancer.live);
+    let (viewer, packets) = (PlainReader::start(&format!("{url}?latest")), PacketReader::start_packets(&url));
+    let mut ffmpeg = FfmpegReader::start("ffmpeg", &url, VideoCodec::H264, lab.folder(), &lab.logs())?;
+    wait_for("ffmpeg to write", PATIENCE, async || ffmpeg.check_written()).await?;
+    let goes_on = async || -> Result<()> {
+        ensure!(viewer.wait_for(viewer.frames().len() + 50, PATIENCE).await, "{:?}", viewer.ended());
+        Ok(())
+    };
+    for _ in 0..2 {
+        balancer.upgrade(&lab).await?;
+        goes_on().await?;
+    }
+    ensure!(packets.ended().is_none(), "{:?}", packets.ended());
+    let packets = packets.stop().await;
+    for track in 0..2 {
+        let of_track: Vec<_> = packets.iter().filter(|packet| packet.track == track).collect();
+        ensure!(of_track.len() > 100, "{} packets of track {track}", of_track.len());
+        for pair in of_track.windows(2) {
+            let is_next = pair[1].sequence == pair[0].sequence.wrapping_add(1) && pair[1].ssrc == pair[0].ssrc;
+            let is_again = pair[1].payload_hash == pair[0].payload_hash;
+            ensure!(
+                is_next && !is_again && pair[1].rtp_timestamp.wrapping_sub(pair[0].rtp_timestamp) <= 9_000,
+                "{pair:?}"
+            );
+        }
+    }
+    let (of_ffmpeg, ended) = ffmpeg.stop()?;
+    let found = compare(&truth.stop_when_level([&of_ffmpeg]).await.arrivals, &of_ffmpeg, ended)?;
+    ensure!(found.is_perfect(), "ffmpeg: {found:#?}");
+
+    lab.cameras[0].process.kill();
+    let away = Instant::now();
+    let ended = viewer.wait_for_end(CAMERA_AWAY_FOR).await;
+    ensure!(ended.is_none(), "cut off {:?} after the camera was gone: {ended:?}", away.elapsed());
+    lab.cameras[0].process.restart()?;
+    goes_on().await
+}
