@@ -206,6 +206,7 @@ impl Reader {
                     held_up = busy_for.or(held_up);
                     let trouble_is = match &error {
                         ReadError::Busy(..) => Trouble::Busy,
+                        ReadError::Slow(_) => Trouble::Slow,
                         error if error.is_nothing() => Trouble::Gone,
                         error if error.is_of_recording() => Trouble::Recording,
                         _ => Trouble::Way,

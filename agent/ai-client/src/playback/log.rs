@@ -50,6 +50,8 @@ pub(crate) enum Trouble {
     Busy,
     /// The agent could not be reached, or broke off.
     Way,
+    /// No answer came: the agent hangs, or the node whose recording it is.
+    Slow,
     /// It says that it cannot give this, or that this is there no more.
     Recording,
     Gone,
@@ -77,6 +79,9 @@ struct Candidate {
     /// One of them had no room for that.
     waits: bool,
     looked: bool,
+    /// It has the frames, but at another time than the clocks say. So have old pieces of a camera that plays a clip again and again:
+    /// it is taken only once a run that began just now would be listed.
+    doubted: bool,
     /// Where it would be entered behind a hole, and the frame that was sought when this was found.
     behind: Option<(Cursor, Seen)>,
     sought: Option<Known>,
@@ -160,15 +165,15 @@ impl Log {
         loop {
             match (self.turn, &mut self.reading) {
                 (Turn::Search, reading) => {
-                    // What is read is read to its end first.
-                    let may_look = reading.as_ref().is_none_or(|reading| reading.has_ended);
+                    // What is read is read to its end first, unless that hangs.
+                    let may_look = reading.as_ref().is_none_or(|reading| reading.has_ended || reading.hangs);
                     if self.looks == 0 {
                         self.looking = now;
                     }
                     if may_look
                         && self.looks < LOOKS
                         && now.saturating_sub(self.looking) < self.patience
-                        && let Some(candidate) = self.nearest()
+                        && let Some(candidate) = self.nearest(now)
                     {
                         candidate.looked = true;
                         let ask = Ask::Look(candidate.agent, candidate.piece.clone());
@@ -250,19 +255,20 @@ impl Log {
     }
 
     /// The next piece to look into: by the clocks, the one that is nearest to the frame handed over last.
-    fn nearest(&mut self) -> Option<&mut Candidate> {
+    fn nearest(&mut self, now: Duration) -> Option<&mut Candidate> {
         let last = self.need.tail.last()?.wall;
         let successor = self.successor().map(|successor| successor.piece.start);
         let reading = self.reading.as_ref().map(|reading| &reading.cursor.piece);
+        let is_early = now.saturating_sub(self.progress) < OVER_AFTER;
         let open = self.candidates.iter_mut().filter(|known| {
             let may_follow = reading.is_none_or(|piece| match known.piece.node == piece.node {
                 true => !known.piece.is_same_run(piece) && successor == Some(known.piece.start),
                 // What had ended before this one began has nothing that follows.
                 false => known.piece.end.is_none_or(|end| known.piece.here(end) > piece.here(piece.start)),
             });
-            !known.looked && may_follow
+            !known.looked && may_follow && !(known.doubted && is_early)
         });
-        open.min_by_key(|known| (known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
+        open.min_by_key(|known| (known.doubted, known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
     }
 
     /// The next run of the node whose recording is read, but for those without a frame. A node records a camera once at a
@@ -289,7 +295,16 @@ impl Log {
             let ids: BTreeMap<_, usize> = before.iter().enumerate().map(|(at, known)| (known.piece.id(), at)).collect();
             pieces.iter().map(|piece| ids.get(&piece.id()).copied()).collect()
         };
-        let new = |piece| Candidate { agent, piece, tries: 0, waits: false, looked: false, behind: None, sought: None };
+        let new = |piece| Candidate {
+            agent,
+            piece,
+            tries: 0,
+            waits: false,
+            looked: false,
+            doubted: false,
+            behind: None,
+            sought: None,
+        };
         self.candidates = pieces.into_iter().map(new).collect();
         for (candidate, place) in self.candidates.iter_mut().zip(places) {
             if let Some(known) = place.and_then(|place| before.get_mut(place)) {
@@ -355,6 +370,13 @@ impl Log {
             }
             return;
         };
+        if self.reading.is_none()
+            && piece.here(seen[at].wall).abs_diff(wall) > 2 * DRIFT
+            && let Some(known) = self.candidates.iter_mut().find(|known| known.piece.is_same(piece) && !known.doubted)
+        {
+            (known.doubted, known.looked) = (true, false);
+            return;
+        }
         if self.reading.is_some() && at + 1 == seen.len() {
             // It has got no further than the one that is read.
             return;
@@ -498,7 +520,11 @@ impl Log {
             (Ask::Read(..), Some(reading)) => {
                 reading.failed(trouble, self.agents);
                 self.failures += 1;
-                if self.failures.is_multiple_of(self.agents) {
+                if trouble == Trouble::Slow {
+                    // Its camera may be at another node by now. To ask every agent would take as long each time.
+                    self.search();
+                    self.unasked.truncate(1);
+                } else if self.failures.is_multiple_of(self.agents) {
                     self.turn = Turn::Rest;
                     // It is searched next, unless there will be room.
                     self.rests = if is_busy { 0 } else { RESTS - 1 };

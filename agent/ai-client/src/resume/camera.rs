@@ -21,13 +21,13 @@ pub(crate) struct Habits {
     pub burst: Duration,
     /// One frame of so many is stamped three hours off.
     pub odd_every: Option<usize>,
-    /// Pictures repeat, keyframes every other time.
-    pub still: bool,
+    /// Pictures repeat after so many.
+    pub loops: usize,
     pub b_frames: bool,
 }
 
 pub(crate) const PLAIN: Habits =
-    Habits { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, still: false, b_frames: false };
+    Habits { sent: 25.0, stamped: 25.0, burst: Duration::ZERO, odd_every: None, loops: usize::MAX, b_frames: false };
 
 /// Everything that cameras are known to do.
 pub(crate) const ALL: [(&str, Habits); 8] = [
@@ -36,7 +36,7 @@ pub(crate) const ALL: [(&str, Habits); 8] = [
     ("25 % fast", Habits { sent: 31.25, ..PLAIN }),
     ("bursts", Habits { burst: Duration::from_secs(5), ..PLAIN }),
     ("odd stamps", Habits { odd_every: Some(50), ..PLAIN }),
-    ("a still scene", Habits { still: true, ..PLAIN }),
+    ("a still scene", Habits { loops: 2 * GOP, ..PLAIN }),
     ("B-frames", Habits { b_frames: true, ..PLAIN }),
     ("all at once", Habits { sent: 21.0, odd_every: Some(50), b_frames: true, ..PLAIN }),
 ];
@@ -60,7 +60,7 @@ impl Shot {
 
 impl Habits {
     pub(crate) fn shot(&self, number: usize) -> Shot {
-        let content = if self.still { number % (2 * GOP) } else { number };
+        let content = number % self.loops;
         let due = Duration::from_secs_f64(number as f64 / self.sent);
         let sent = match self.burst.as_millis() {
             0 => due,

@@ -19,6 +19,8 @@ pub(super) struct Reading {
     pub last: Option<(i64, Duration)>,
     /// It has no more, or nobody gives it any more.
     pub has_ended: bool,
+    /// It was asked for last, and no answer came.
+    pub hangs: bool,
     /// A frame came since it was last asked for more.
     has_frames: bool,
     /// By the node's clock, how far it had got then; and answers in a row that had little more.
@@ -30,8 +32,8 @@ pub(super) struct Reading {
 
 impl Reading {
     pub fn new(cursor: Cursor, entry: Entry, last: Option<(i64, Duration)>) -> Self {
-        let (told, has_ended, has_frames, got_to, short, broken) = Default::default();
-        Self { cursor, entry, told, last, has_ended, has_frames, got_to, short, broken }
+        let (told, has_ended, hangs, has_frames, got_to, short, broken) = Default::default();
+        Self { cursor, entry, told, last, has_ended, hangs, has_frames, got_to, short, broken }
     }
 
     pub fn passed(&mut self, mark: Mark, wall: Duration) {
@@ -41,7 +43,7 @@ impl Reading {
     /// An answer has come, as a whole or in part. Whether it had frames.
     pub fn answered(&mut self, cursor: Cursor, is_whole: bool) -> bool {
         let is_same = self.cursor.piece.segment == cursor.piece.segment;
-        self.cursor = cursor;
+        (self.cursor, self.hangs) = (cursor, false);
         let has_frames = std::mem::take(&mut self.has_frames);
         let got_to = self.last.map_or(Duration::ZERO, |(_, wall)| wall);
         let is_short = got_to.saturating_sub(std::mem::replace(&mut self.got_to, got_to)) < SHORT;
@@ -60,8 +62,9 @@ impl Reading {
     /// One of so many agents has not given it.
     pub fn failed(&mut self, trouble: Trouble, agents: usize) {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
+        self.hangs = trouble == Trouble::Slow;
         self.broken += match trouble {
-            Trouble::Busy | Trouble::Way => 0,
+            Trouble::Busy | Trouble::Way | Trouble::Slow => 0,
             Trouble::Recording => 1,
             Trouble::Gone => 2,
         };

@@ -41,6 +41,8 @@ struct World {
     /// One answer of so many breaks off at its beginning, or finds its agent busy.
     breaks_every: usize,
     busy_every: usize,
+    /// When the first node freezes.
+    freezes: Duration,
 }
 
 /// Lists, looks into pieces, and answers of a recording that a crash is worth.
@@ -79,6 +81,7 @@ impl World {
             busy: 0,
             breaks_every: usize::MAX,
             busy_every: usize::MAX,
+            freezes: Duration::MAX,
         }
     }
 
@@ -162,6 +165,7 @@ impl World {
                         continue;
                     }
                     match self.file(cursor.agent, &cursor.piece) {
+                        Some((0, ..)) if now >= self.freezes => _ = log.failed(&ask, Trouble::Slow),
                         Some(_) => self.follow(log, splice, cursor.clone(), now),
                         None => _ = log.failed(&ask, Trouble::Recording),
                     }
@@ -429,6 +433,29 @@ fn of_a_camera_that_moved_to_a_node_whose_clock_is_off_only_what_nobody_recorded
             world.check(&got, 850, &format!("{ahead} ms ahead, starts again: {starts_again}"));
         }
     }
+}
+
+#[test]
+fn an_old_recording_of_a_clip_that_is_played_again_and_again_is_not_taken_for_the_one_that_begins() {
+    let habits = Habits { loops: 1_000, ..PLAIN };
+    let [old, mut new] =
+        [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &habits, frames, Duration::from_secs(30)));
+    // Its node dies, and a balancer publishes it to the one before, with what it has kept.
+    let taken = habits.shot(1_510).sent;
+    new.iter_mut().flat_map(|file| &mut file.frames).for_each(|written| written.at = written.at.max(taken));
+    let mut world = World::new(habits, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
+    let got = world.run(1_500, 1_600, FRAMES, false);
+    world.check(&got, 1_500, "a clip of 40 s");
+}
+
+#[test]
+fn a_node_that_freezes_while_its_recording_is_read_is_left_for_one_that_has_the_same_frames() {
+    let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
+        .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
+    let world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
+    let mut world = World { freezes: PLAIN.shot(1_000).sent, ..world };
+    let got = world.run(900, 1_200, FRAMES, false);
+    world.check(&got, 900, "i1 freezes");
 }
 
 #[test]

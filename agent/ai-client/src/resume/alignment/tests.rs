@@ -41,7 +41,7 @@ fn any_frames_in_common_tell_the_offset_whatever_the_camera_does() {
             // Its end may not be written yet.
             let to = end + random.below(300) as usize - 8;
             // Of one cycle of a still scene, holes leave less than of another.
-            let holes = random.below(if habits.still { 2 } else { 20 });
+            let holes = random.below(if habits.loops < usize::MAX { 2 } else { 20 });
             let recording = recorded(&habits, from, to, apart, holes, &mut random);
             let common = recording
                 .iter()
@@ -84,7 +84,7 @@ fn what_has_nothing_in_common_or_a_picture_or_two_by_accident_is_not_the_same() 
 
 #[test]
 fn in_a_still_scene_the_clocks_choose_among_places_that_are_as_good() {
-    let habits = Habits { still: true, ..PLAIN };
+    let habits = Habits { loops: 2 * GOP, ..PLAIN };
     let known: Vec<Mark> = habits.shots(500..564).iter().map(|shot| shot.mark()).collect();
     let recording: Vec<Mark> = habits.shots(0..1000).iter().map(|shot| shot.mark()).collect();
     let cycle = 2 * GOP as i64 * 3600;
