@@ -12,7 +12,8 @@ use mtxfleet_tests::lab::{self, Lab};
 use mtxfleet_tests::publisher::{Media, Publisher};
 use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsReport, SettingsVersion, SettingsView};
 
-const VIDEO: Media = Media { media: "video", payload_type: 96, rtpmap: Some("H264/90000"), fmtp: Some("packetization-mode=1") };
+const VIDEO: Media =
+    Media { media: "video", payload_type: 96, rtpmap: Some("H264/90000"), fmtp: Some("packetization-mode=1") };
 
 /// What each node says of its own settings.
 async fn reports(lab: &Lab) -> Result<Vec<SettingsReport>> {

@@ -16,6 +16,9 @@ const BRIDGES_GO_BACK: Duration = Duration::from_secs(10);
 pub(crate) struct CameraProgress {
     pub(crate) source: CameraSource,
     pub(crate) end: CameraEnd,
+    /// Pushed: it is here and at another node too, as `mtxfleet balancer` publishes it. So it moves as a pulled one does.
+    #[serde(skip)]
+    pub(crate) is_held: bool,
     /// Pulled: nobody reads it here any more, and MediaMTX may let go of it.
     pub(crate) let_go: bool,
     /// Pushed: when it was disconnected.
@@ -46,6 +49,7 @@ impl CameraProgress {
         Self {
             source,
             end: CameraEnd::Here,
+            is_held: false,
             let_go: false,
             disconnected: None,
             away_ms: None,
@@ -61,7 +65,13 @@ impl CameraProgress {
 
     /// Without what a restarted agent finds again by itself.
     pub(crate) fn lasting(&self) -> Self {
-        Self { owner_seen: None, silent_since: None, withdrawn: None, disconnected_at: None, ..self.clone() }
+        let (owner_seen, silent_since, withdrawn, disconnected_at, is_held) = Default::default();
+        Self { is_held, owner_seen, silent_since, withdrawn, disconnected_at, ..self.clone() }
+    }
+
+    /// It has to be disconnected before another node can have it.
+    pub(crate) fn is_cut_first(&self) -> bool {
+        self.source == CameraSource::Pushed && !self.is_held
     }
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
@@ -164,12 +174,13 @@ impl Drain {
         for (stream, camera) in &mut self.cameras {
             let owner = side.owners.get(stream);
             let here = side.cameras.iter().any(|seen| seen.stream == *stream);
-            match (owner, camera.source) {
-                (Some(_), CameraSource::Pulled) => _ = camera.owner_seen.get_or_insert(now),
-                // A camera that publishes is not elsewhere while it is here, whatever is still said.
-                (Some(_), CameraSource::Pushed) if !here => _ = camera.owner_seen.get_or_insert(now),
-                _ => camera.owner_seen = None,
+            if here {
+                // What is said of one that was disconnected, and is here again, is old.
+                camera.is_held =
+                    camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }
+            let is_elsewhere = owner.is_some() && !(here && camera.is_cut_first());
+            camera.owner_seen = is_elsewhere.then(|| camera.owner_seen.unwrap_or(now));
             if let (Some(owner), false) = (owner, here) {
                 has_moved |= !matches!(camera.end, CameraEnd::At(_));
                 camera.end = CameraEnd::At(owner.node.clone());

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    CameraSource, DrainId, DrainOutcome, DrainRecord, DrainReport, DrainView, LegEnd, LegId, Mono, NodeId, OrderedBy,
-    Phase, PhaseTime, PlanId, SCHEMA, StreamName, UnixMillis, WorkerReport,
+    DrainId, DrainOutcome, DrainRecord, DrainReport, DrainView, LegEnd, LegId, Mono, NodeId, OrderedBy, Phase,
+    PhaseTime, PlanId, SCHEMA, StreamName, UnixMillis, WorkerReport,
 };
 use serde::{Deserialize, Serialize};
 
@@ -323,8 +323,7 @@ impl Drain {
     /// What goes into gossip.
     #[must_use]
     pub fn report(&self) -> DrainReport {
-        let publishes =
-            |stream: &StreamName| self.cameras.get(stream).is_some_and(|camera| camera.source == CameraSource::Pushed);
+        let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::is_cut_first);
         let (moving, streams) = self.told(publishes);
         let (mut nodes, mut room): (Vec<NodeId>, _) = (Vec::new(), TOLD_OF_NODES);
         // A worker of a stream whose nodes have no room goes to one of those told, or through the load balancer.

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_wire::{CameraSource, Candidate as WireCandidate, LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
+use mtxfleet_wire::{Candidate as WireCandidate, LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
 
 use crate::action::Action;
-use crate::cameras::CameraProgress;
 use crate::drain::{CANDIDATES_TOLD, Drain};
 use crate::leg::LegProgress;
 use crate::observation::{Candidate, Observation, ObservedLeg};
@@ -35,10 +34,9 @@ impl Drain {
     /// What the first notice says of a leg. A camera's next owner is not known yet.
     fn first_notice(&mut self, leg: &LegId, candidates: &[Candidate]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
-        let pushed = |camera: &CameraProgress| camera.source == CameraSource::Pushed;
         let reason = match self.cameras.get(&progress.stream) {
             None => return self.notice(leg, candidates),
-            Some(camera) if pushed(camera) => MoveReason::CameraLeaves,
+            Some(camera) if camera.is_cut_first() => MoveReason::CameraLeaves,
             Some(_) if progress.at.is_some() => MoveReason::OwnerChanges,
             Some(_) => MoveReason::NodeLeaves,
         };

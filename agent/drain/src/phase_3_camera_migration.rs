@@ -13,7 +13,9 @@
 //! No worker loses a frame. Who else reads the stream at a distribution node is cut once, with its source; unless that node
 //! relays (`distribution.source = "relay"`): it opens a leg at the next owner by itself, and nobody who reads there notices.
 //!
-//! A **pushed** camera is disconnected, and comes back through the load balancer, elsewhere: first one, then more at a time
+//! A camera that a balancer **holds** is published to its next owner too, and moves in the same way; to let go is to end its session.
+//!
+//! Any other **pushed** camera is disconnected, and comes back through the load balancer, elsewhere: first one, then more at a time
 //! for each that was seen at its new owner. What it does not send meanwhile is in the record. While a load balancer still sends
 //! newcomers here none is disconnected: it could come back to this node (`newcomers`).
 //!
@@ -102,9 +104,9 @@ pub(crate) fn lead_over(
         legs.into_iter().partition(|leg| drain.is_bridge(&leg.leg));
     let mut blockers = Vec::new();
     let mut orders = Orders::new(drain, seen, side);
-    for camera in side.cameras.iter().filter(|camera| camera.source == CameraSource::Pulled) {
+    for camera in &side.cameras {
         let readers: Vec<&ObservedLeg> = readers.iter().filter(|leg| leg.stream == camera.stream).collect();
-        orders.pulled(drain, seen, (side.owners.get(&camera.stream), camera), &readers, &mut blockers, actions);
+        orders.for_camera(drain, seen, (side.owners.get(&camera.stream), camera), &readers, &mut blockers, actions);
     }
     for bridge in &bridges {
         blockers.push(orders.way_back(drain, side, bridge));
@@ -143,7 +145,7 @@ impl Orders {
         }
     }
 
-    fn pulled(
+    fn for_camera(
         &mut self,
         drain: &mut Drain,
         seen: &Observation,
@@ -153,7 +155,7 @@ impl Orders {
         actions: &mut Vec<Action>,
     ) {
         let stream = &camera.stream;
-        let Some(progress) = drain.cameras.get_mut(stream) else { return };
+        let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.is_cut_first()) else { return };
         let silent_since = match camera.available {
             true => None,
             false => Some(progress.silent_since.unwrap_or(seen.now)),
@@ -162,7 +164,7 @@ impl Orders {
         // Taken back where its owner went before MediaMTX has let go: nobody else delivers it.
         progress.let_go &= progress.owner_seen.is_some();
         // Nobody reads it here, or nobody can while another has it.
-        if progress.let_go || (progress.owner_seen.is_some() && !camera.available) {
+        if progress.let_go || (progress.owner_seen.is_some() && !camera.available && !progress.is_held) {
             progress.let_go = true;
             blockers.push(Blocker::LettingGo { stream: stream.clone() });
             return;
@@ -200,8 +202,9 @@ impl Orders {
             blockers.push(Blocker::OwnerIsNew { stream: stream.clone(), owner: owner.node.clone() });
             return;
         }
-        if let Some(progress) = drain.cameras.get_mut(stream) {
-            progress.let_go = true;
+        match drain.cameras.get_mut(stream) {
+            Some(progress) if !progress.is_held => progress.let_go = true,
+            _ => _ = disconnect_some(drain, seen.now, camera.session.iter().cloned(), actions),
         }
         blockers.push(Blocker::LettingGo { stream: stream.clone() });
     }
@@ -281,7 +284,7 @@ fn send_away(
     note_returns(drain, seen, side);
     let (mut away, mut on_their_way, mut returned, mut missing) = (0, 0, 0, 0);
     let (mut again, mut waiting) = (Vec::new(), Vec::new());
-    for (stream, camera) in drain.cameras.iter_mut().filter(|(_, camera)| camera.source == CameraSource::Pushed) {
+    for (stream, camera) in drain.cameras.iter_mut().filter(|(_, camera)| camera.is_cut_first()) {
         let session = publishes_here(side, stream);
         if camera.disconnected.is_none() {
             waiting.extend(session.map(|session| (stream.clone(), session)));

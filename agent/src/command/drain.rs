@@ -113,7 +113,7 @@ fn foretell(view: &DrainView, outlook: &DrainOutlook) -> String {
     for camera in &view.cameras {
         let how = match camera.source {
             CameraSource::Pulled => "is pulled by another node first",
-            CameraSource::Pushed => "publishes here: it is cut once, and comes back through its URL",
+            CameraSource::Pushed => "publishes here: unless a balancer holds it, it is cut once and comes back",
         };
         text += &format!("  camera {} {how}\n", camera.stream);
     }

@@ -71,7 +71,7 @@ impl Chain {
         Ok(Self { stream: stream.to_owned(), camera, viewer, worker })
     }
 
-    /// Until viewer and worker have a frame that the camera has not sent yet.
+    /// Until viewer and worker have a frame that the camera has not sent yet, and the worker needs no recording any more.
     ///
     /// # Errors
     /// When they get none.
@@ -83,6 +83,7 @@ impl Chain {
                 let last = frames.last().map(|frame| frame.hash);
                 ensure!(sent.iter().skip(before).any(|sent| Some(sent.hash) == last), "none at its {who}");
             }
+            ensure!(self.worker.status().replay.is_none(), "its worker reads a recording");
             Ok(())
         })
         .await
@@ -134,11 +135,13 @@ impl Stage {
     pub async fn happen(&mut self, event: Event, role: Role, stream: &str) -> Result<NodeId> {
         let id = wait_for(format!("one {role} node for {stream}"), WITHIN, async || self.node_of(role, stream).await)
             .await?;
+        tracing::info!(?event, node = %id, "it happens");
         let node = self.lab.node_mut(&id)?;
         match event {
             Event::Drain => {
                 let record = drain::run(&node.agent, "test", WITHIN, |_| {}).await?;
-                ensure!(record.outcome == DrainOutcome::Completed, "{record:#?}");
+                let are_led_over = record.cameras.iter().all(|camera| camera.away_ms.is_none());
+                ensure!(record.outcome == DrainOutcome::Completed && are_led_over, "{record:#?}");
             }
             Event::Kill => [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.kill()),
             Event::Freeze => {

@@ -38,6 +38,8 @@ pub(super) struct Camera {
     pulls: BTreeSet<&'static str>,
     /// However often it is disconnected.
     comes_back_here: bool,
+    /// A balancer publishes it, and to the next owner without being disconnected.
+    is_held: bool,
     /// How often it did.
     returns: u32,
 }
@@ -127,7 +129,7 @@ impl World {
     pub(super) fn camera(mut self, name: &str, source: CameraSource, elsewhere_after: Patience) -> Self {
         let (here, pulls) = (true, BTreeSet::new());
         let available = true;
-        let (elsewhere_since, gone_at, comes_back_here, returns) = Default::default();
+        let (elsewhere_since, gone_at, comes_back_here, is_held, returns) = Default::default();
         let camera = Camera {
             source,
             here,
@@ -137,6 +139,7 @@ impl World {
             available,
             pulls,
             comes_back_here,
+            is_held,
             returns,
         };
         self.cameras.insert(name.to_owned(), camera);
@@ -212,8 +215,8 @@ impl World {
                 camera.pulls.clear();
             }
             let since = match camera.source {
-                CameraSource::Pulled => Some(0),
-                CameraSource::Pushed => camera.gone_at,
+                CameraSource::Pushed if !camera.is_held => camera.gone_at,
+                _ => Some(0),
             };
             if let (Some(after), Some(since)) = (camera.elsewhere_after, since)
                 && self.looks >= since + after
@@ -365,7 +368,10 @@ impl World {
                 return;
             }
             camera.here = false;
-            camera.pulls.clear();
+            let pulls = std::mem::take(&mut camera.pulls);
+            if camera.is_held {
+                return self.source_ends(name, |at| at.is_none_or(|node| pulls.contains(node)));
+            }
             camera.gone_at = Some(looks);
             // Its workers come back to where the stream then is.
             for index in 0..self.workers.len() {

@@ -23,6 +23,18 @@ fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
 }
 
 #[test]
+fn a_camera_that_a_balancer_holds_moves_as_a_pulled_one_does() {
+    let mut world =
+        World::new(Settings::default()).camera("cam1", Pushed, Some(2)).worker("cam1", Some("dist-1"), Some(30));
+    world.cameras.values_mut().for_each(|camera| camera.is_held = true);
+    let record = world.run();
+    assert_eq!(world.cut, Vec::<String>::new());
+    assert_eq!(world.reasons(), [MoveReason::OwnerChanges, MoveReason::OwnerChanged]);
+    assert_eq!((&record.cameras[0].how, record.cameras[0].away_ms), (&CameraEnd::At(id(OWNER)), None));
+    assert!(record.phases.iter().all(|phase| !phase.timed_out), "{:#?}", record.phases);
+}
+
+#[test]
 fn relays_come_to_the_next_owner_by_themselves_and_nobody_behind_them_is_told_or_cut() {
     let mut world = World::new(Settings::default())
         .camera("cam1", Pulled, Some(20))
