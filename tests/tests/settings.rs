@@ -73,11 +73,12 @@ async fn a_user_of_one_node_is_one_of_all_and_changes_made_at_once_end_alike_eve
     assert!(said.contains("cam1") && said.contains("In force on 3 node(s)"), "{said}");
     wait_alike(&lab).await.expect("soon");
     has_camera(&lab, "cam1").await.expect("who is connected stays");
-    let to = |login: &str| format!("{login}{}", lab.nodes[1].server.at.rtsp);
-    let _gate = Camera::start("gate1", CameraKind::H264, &to(&format!("{login}@")), &lab.logs()).expect("it starts");
-    let _stranger = Camera::start("gate2", CameraKind::H264, &to(""), &lab.logs()).expect("it starts");
+    let stranger =
+        async || Publisher::start(lab.nodes[1].server.at.rtsp, "gate2", &[VIDEO]).await.err().ok_or("let in");
+    wait_for("a camera without a login to be refused", PATIENCE, stranger).await.expect("it is closed");
+    let to = format!("{login}@{}", lab.nodes[1].server.at.rtsp);
+    let _gate = Camera::start("gate1", CameraKind::H264, &to, &lab.logs()).expect("it starts");
     wait_for("the camera with a login", PATIENCE, async || has_camera(&lab, "gate1").await).await.expect("it may");
-    has_camera(&lab, "gate2").await.expect_err("it has no login");
     // A balancer sees whom nodes refuse.
     let balancer = FleetBalancer::start("lb-1", &lab, &[lab.nodes[0].id.clone()]).await.expect("it starts");
     wait_for("the verdict to name the camera without a login", PATIENCE, async || {

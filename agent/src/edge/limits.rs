@@ -21,7 +21,11 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         include_str!("../../http/src/serve.rs"),
         &["from_secs(15)", "ENOUGH: usize = 64 * 1024;"],
     ),
-    ("body | 64 KiB |", include_str!("../../http/src/orders.rs"), &["const BODY: usize = 64 * 1024;"]),
+    (
+        "body | 64 KiB; 256 KiB of",
+        include_str!("../../http/src/orders.rs"),
+        &["const BODY: usize = 64 * 1024;", "4 * BODY"],
+    ),
     (
         "clients of `/v1/events` | 1,024, half of them from one address |",
         include_str!("../../http/src/feed.rs"),

@@ -32,6 +32,11 @@ async fn serve(arguments: Arguments) -> anyhow::Result<()> {
     let yaml = std::fs::read_to_string(&arguments.config)
         .map_err(|error| anyhow::anyhow!("{}: {error}", arguments.config.display()))?;
     let config = Config::parse(&yaml)?;
+    // So agents try a file: the real one reads it, and ends since this address is taken.
+    if let Ok(address) = std::env::var("MTX_METRICSADDRESS") {
+        println!("ERR listen tcp {address}");
+        anyhow::bail!("{address} is taken");
+    }
     tokio::spawn(follow(arguments.config, yaml, config.clone()));
     let mut still = signal(SignalKind::user_defined1())?;
     tokio::spawn(async move {
