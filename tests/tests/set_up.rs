@@ -155,7 +155,9 @@ impl Fleet {
             Ok(())
         })
         .await?;
-        let worker = Worker::open(self.worker("cam1", "worker-1")).await?;
+        // MediaMTX of a node that has just joined knows the fleet's users a moment later.
+        let worker =
+            wait_for("the worker", PATIENCE, async || Worker::open(self.worker("cam1", "worker-1")).await).await?;
         reads(&worker).await?;
         Ok((camera, worker))
     }
