@@ -104,15 +104,14 @@ impl Pair {
 async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
     const CAMERAS: usize = 10;
     let cameras = cameras(node, "large", CAMERAS, Habit::LargePictures).await?;
-    let mut all = Vec::new();
     for (each, goal) in VIEWERS {
-        let more = each - all.len() / (2 * CAMERAS);
+        // New ones: these say nothing, and MediaMTX ends a session that is silent for a minute.
+        let mut all = Vec::new();
         for balancer in &pair.balancers {
-            all.extend(viewers(balancer.live, "large", CAMERAS, more).await?);
+            all.extend(viewers(balancer.live, "large", CAMERAS, each).await?);
         }
         pair.print(&all, &format!("{CAMERAS} cameras of 2 Mbit/s with {each} RTSP viewers each"), goal).await?;
     }
-    drop(all);
     let readers =
         pair.balancers.each_ref().map(|balancer| PlainReader::start(&format!("rtsp://{}/large0", balancer.live)));
     tokio::time::sleep(pair.measure_for).await;

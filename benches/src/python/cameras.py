@@ -31,8 +31,8 @@ RATE, PERIOD, GOP = 25, 250, 50
 WIDTH, HEIGHT, SQUARE, BITS = 640, 360, 40, 8
 PAYLOAD = 1200
 EVERY = 0.2
-#: Seconds of measuring, and those in which all cameras should be there before.
-LASTS, PATIENCE = 12.0, 240.0
+#: Seconds of measuring, those in which all cameras should be there before, and those between, in which a program catches up.
+LASTS, PATIENCE, SETTLES = 20.0, 240.0, 2.0
 
 Images = Any
 
@@ -201,7 +201,7 @@ WAYS = {"mtxfleet": by_mtxfleet, "PyAV": by_pyav, "OpenCV": by_opencv}
 
 
 def read(way: str, port: int, start: float, cameras: int) -> None:
-    begun, measured, cpu = time.monotonic(), 0.0, 0.0
+    begun, opened, measured, cpu = time.monotonic(), 0.0, 0.0, 0.0
     found: list[float] = []
     seen: set[int] = set()
     for images, streams in WAYS[way](f"rtsp://127.0.0.1:{port}", cameras):
@@ -212,9 +212,11 @@ def read(way: str, port: int, start: float, cameras: int) -> None:
             if now - measured > LASTS:
                 break
         elif len(seen) == cameras or now - begun > PATIENCE:
-            cpu, measured = time.process_time(), now
+            opened = opened or now
+            if now - opened > SETTLES:
+                cpu, measured = time.process_time(), now
     spent = (time.process_time() - cpu) / (time.monotonic() - measured) / len(seen)
-    told = {"way": way, "cameras": cameras, "seen": len(seen), "opened_s": measured - begun, "cpu_percent": 100 * spent}
+    told = {"way": way, "cameras": cameras, "seen": len(seen), "opened_s": opened - begun, "cpu_percent": 100 * spent}
     found.sort()
     told |= {"age_ms": 1e3 * statistics.median(found), "oldest_ms": 1e3 * found[len(found) * 99 // 100]}
     print(json.dumps(told), flush=True)

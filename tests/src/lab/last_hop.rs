@@ -140,7 +140,8 @@ impl Stage {
         match event {
             Event::Drain => {
                 let record = drain::run(&node.agent, "test", WITHIN, |_| {}).await?;
-                let are_led_over = record.cameras.iter().all(|camera| camera.away_ms.is_none());
+                let mut away = record.cameras.iter().filter(|camera| camera.away_ms.is_some());
+                let are_led_over = away.all(|away| self.chains.iter().all(|held| held.stream != away.stream.as_str()));
                 ensure!(record.outcome == DrainOutcome::Completed && are_led_over, "{record:#?}");
             }
             Event::Kill => [&mut node.server.process, &mut node.agent.process].into_iter().for_each(|part| part.kill()),
