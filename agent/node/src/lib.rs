@@ -294,8 +294,11 @@ impl Node {
         if self.drain.worker_reported(&report) || self.cameras.worker_reported(&report) || via != Via::Http {
             return;
         }
+        // The worker may have heard of it before this node has. Its id is `NODE.TIME`, or `NODE.cameras.TIME`.
+        let node = report.drain().as_str().rsplit_once('.').map(|(node, _)| node.trim_end_matches(".cameras"));
         let concerns = |member: &&Member| {
-            member.peer.drain.iter().chain(&member.peer.moves).any(|drain| drain.id == *report.drain())
+            Some(member.peer.node.as_str()) == node
+                || member.peer.drain.iter().chain(&member.peer.moves).any(|drain| drain.id == *report.drain())
         };
         let facts = self.fleet.others().find(concerns).and_then(|member| member.peer.facts.as_ref());
         self.out.extend(facts.map(|facts| {

@@ -102,16 +102,19 @@ fn a_report_on_a_neighbours_drain_that_came_by_http_is_passed_on() {
     let mut world = World::serving(Role::Distribution);
     let mut b = peer("b", Role::Distribution);
     b.drain = Some(drain_report(&[], &[]));
-    world.apply(Event::Peers(vec![b]));
-    let report = || WorkerReport::Acknowledged {
-        drain: mtxfleet_wire::DrainId::new("d9").expect("valid"),
+    world.apply(Event::Peers(vec![b, peer("c", Role::Distribution)]));
+    let report = |drain| WorkerReport::Acknowledged {
+        drain: mtxfleet_wire::DrainId::new(drain).expect("valid"),
         worker: WorkerId::new("w").expect("valid"),
         leg: LegId::new("leg1").expect("valid"),
         counters: None,
     };
-    let effects = world.apply(Event::WorkerReport { report: report(), via: Via::Http });
-    assert!(matches!(&effects[..], [Effect::ForwardReport { http, .. }] if http == "http://b:8780"), "{effects:?}");
-    let effects = world.apply(Event::WorkerReport { report: report(), via: Via::Registry });
+    // Of those of `c` this node has not heard yet.
+    for (drain, to) in [("d9", "http://b:8780"), ("c.1000", "http://c:8780"), ("c.cameras.1000", "http://c:8780")] {
+        let effects = world.apply(Event::WorkerReport { report: report(drain), via: Via::Http });
+        assert!(matches!(&effects[..], [Effect::ForwardReport { http, .. }] if http == to), "{drain}: {effects:?}");
+    }
+    let effects = world.apply(Event::WorkerReport { report: report("d9"), via: Via::Registry });
     assert_eq!(effects, [], "every agent reads it there");
 }
 
