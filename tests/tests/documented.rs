@@ -198,9 +198,13 @@ impl<'a> Desk<'a> {
             ("/etc/mtxfleet/", "./".to_owned()),
             ("--cluster fleet", format!("--cluster {CLUSTER}")),
             ("rtsp://live.example:9554", format!("rtsp://{live}")),
-            ("rtsp://10.0.0.5:8554/cam1", tried.clone()),
+            ("rtsp://camera:PASSWORD@10.0.0.5:8554/cam1", tried.clone()),
             ("rtsp://127.0.0.1:8554/cam1", tried),
-            ("rtsp://10.0.0.5:9554/cam1", format!("rtsp://{live}/cam1")),
+            ("@10.1.1.20/stream1", format!("@{live}/cam1 <<<secret")),
+            ("user add gate", format!("user add gate{}", self.typed)),
+            ("user remove camera", "user remove control-room".to_owned()),
+            ("settings edit", "settings edit --from <(mtxfleet settings show)".to_owned()),
+            ("rtsp://viewer:PASSWORD@10.0.0.5:9554/cam1", format!("rtsp://{live}/cam1")),
             ("rtsp://127.0.0.1:8654/cam1", format!("rtsp://{live}/cam1")),
             // Which needs no window.
             ("ffplay ", "ffprobe ".to_owned()),
@@ -213,6 +217,7 @@ impl<'a> Desk<'a> {
         for port in [8554, 9554, 9888, 9889, 9322, 8443, 443] {
             text = text.replace(&format!("0.0.0.0:{port}"), &loopback.port()?.to_string());
         }
+        ensure!(!text.contains("rtsp://10.") && !text.contains("@10."), "it would leave this machine");
         Ok(text)
     }
 
@@ -301,7 +306,7 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
         (Ok(program), Ok(_)) => program,
         (Err(why), _) | (_, Err(why)) => return notes::skipped(what, &format!("{why:#}")),
     };
-    let (_moto, url) = start_moto(program, folder.path()).await.expect("it starts");
+    let (moto, url) = start_moto(program, folder.path()).await.expect("it starts");
     let template = std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
     let (parameters, _) = template.split_once("\nConditions:").expect("parameters stand first");
     std::fs::write(folder.path().join("fleet.yaml"), parameters.to_owned() + STACK).expect("written");
@@ -324,7 +329,7 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
         let ended = wait_for("its end", ENDS_WITHIN, async || run.ended().context("it goes on")).await;
         // moto misses a stack's group that was deleted before, and AWS does not.
         let is_good = ended.expect("in time").success() || run.log_tail().contains("AutoScalingGroup name not found");
-        assert!(is_good, "{page}: {text}\n{}", run.log_tail());
+        assert!(is_good, "{page}: {text}\n{}\n{}", run.log_tail(), moto.log_tail());
     }
     notes::ran(what);
 }

@@ -68,7 +68,8 @@ async fn what_goes_wrong_is_told_within_seconds_and_all_well_when_it_is_over() {
     let check = async || mtxfleet(at.token(), &["status", "--check", "--agent", &at.url]).await.expect("it runs");
     // Availability, which knows the camera, is watched from 15 s on.
     wait_told(&at, &[]).await;
-    let (well, text) = check().await;
+    let knows = async || Some(check().await).filter(|(_, text)| !text.contains("just started")).ok_or("too early");
+    let (well, text) = wait_for("a verdict", PATIENCE, knows).await.expect("soon");
     assert!(!well && text.starts_with("Not well: 1 warning") && text.contains("warning   open_to_all"), "{text}");
     at.wait_known("cam1").await.expect("it publishes");
 

@@ -139,6 +139,7 @@ pub struct BalancerRecord {
     /// By stream.
     pub viewers: BTreeMap<StreamName, u32>,
     /// Those that publish, and are held.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<StreamName>"))]
     pub cameras: BTreeSet<StreamName>,
     /// Whom nodes refuse.
     pub refused: Vec<crate::Refusal>,

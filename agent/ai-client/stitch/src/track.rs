@@ -14,7 +14,7 @@ use crate::leg::{LegTrack, Place};
 use crate::payload;
 use crate::stitch::Sink;
 use crate::types::{
-    AccessUnit, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
+    AccessUnit, Codec, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
 };
 use crate::unevenness::unevenness;
 
@@ -321,11 +321,19 @@ impl Track {
         // On a busy machine the one document of some seconds may come seconds late.
         let late = (by_clock / 2.0).clamp(0.0, LATE_AT_MOST_S);
         (by_time - by_clock).abs() <= tolerance + late
-            && ahead >= 1
+            && (ahead > 1 || ahead == 1 && self.is_one_step(front.time - last.time))
             && ahead as f64 <= most
             && pace * by_clock < f64::from(i16::MAX)
             && self.history.renumbered().is_none()
             && self.history.find(None, |_, emitted| emitted.time == front.time).is_none()
+    }
+
+    /// Whether pictures have been so far apart in time. Numbers alone do not show that none is missing: a camera that a balancer holds
+    /// has the same times at each node, and numbers that are a few apart where nodes split its packets.
+    fn is_one_step(&self, ticks: i64) -> bool {
+        let pairs = self.history.iter().zip(self.history.iter().skip(1)).filter(|(_, next)| next.joined);
+        let longest = pairs.map(|(unit, next)| (next.time - unit.time).abs()).max();
+        self.config.codec == Codec::Other || longest.is_none_or(|longest| 2 * ticks <= 3 * longest)
     }
 
     /// How far RTP time and the clock may differ over the time between two legs, in seconds.

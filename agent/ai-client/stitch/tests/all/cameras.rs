@@ -185,6 +185,18 @@ fn a_clock_that_goes_back_by_a_picture_beside_a_handover_loses_nothing() {
 }
 
 #[test]
+fn numbers_that_go_on_by_chance_after_a_crash_hide_no_loss() {
+    let source = camera(&[Kind::H264], 1);
+    for behind in 0..40_u16 {
+        let dying = Leg { dies: Some(ms(3_020)), ..leg(0, 0) };
+        let next = Leg { spaces: Spaces::Other { sequence: behind.wrapping_neg(), timestamp: 0 }, ..leg(3_140, 0) };
+        let run = run(&source, &[dying, next], &[], StitchConfig::default(), ms(0));
+        let is_told = run.outputs.iter().any(|(_, output)| matches!(output, Output::Discontinuity(_)));
+        assert!(is_told, "its numbers are {behind} behind");
+    }
+}
+
+#[test]
 fn a_picture_joined_in_its_middle_after_a_crash_does_not_come_out_torn() {
     for seed in 0..20 {
         let source = camera(&[Kind::Opaque], seed);
