@@ -172,12 +172,17 @@ impl<'a> Desk<'a> {
         let mut openssl = std::process::Command::new(programs::find("openssl")?);
         let made = openssl.args(certificate.split_whitespace()).current_dir(folder.path()).output()?;
         ensure!(made.status.success(), "{made:?}");
-        // It outlives `mtxfleet balancer` on purpose, and must not outlive this test.
-        let haproxy =
-            format!("#!/bin/sh\nexec setpriv --pdeathsig TERM {} \"$@\"\n", programs::find("haproxy")?.display());
+        // These outlive `mtxfleet balancer` on purpose, and must not outlive this test.
         std::fs::create_dir(at("bin"))?;
-        std::fs::write(at("bin/haproxy"), haproxy)?;
-        std::fs::set_permissions(at("bin/haproxy"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        for (name, program) in
+            [("bin/haproxy", programs::find("haproxy")?), ("bin/rtsp", programs::of_workspace("mtxfleet")?)]
+        {
+            std::fs::write(
+                at(name),
+                format!("#!/bin/sh\nexec setpriv --pdeathsig TERM {} \"$@\"\n", program.display()),
+            )?;
+            std::fs::set_permissions(at(name), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        }
         std::os::unix::fs::symlink(programs::of_workspace("mtxfleet")?, at("bin/mtxfleet"))?;
         Ok(Self { lab, folder, typed: 0 })
     }
@@ -191,7 +196,7 @@ impl<'a> Desk<'a> {
             ("target/debug/mtxfleet", "mtxfleet".to_owned()),
             ("systemctl start mtxfleet-balancer", "mtxfleet balancer $(sed s/^OPTIONS=// balancer.conf)".to_owned()),
             ("sudo ", String::new()),
-            ("mtxfleet balancer", format!("mtxfleet balancer --dir balancer-{}", self.typed)),
+            ("mtxfleet balancer", format!("mtxfleet balancer --rtsp-program bin/rtsp --dir balancer-{}", self.typed)),
             ("mtxfleet relay", format!("mtxfleet relay --listen {}", loopback.port()?)),
             ("--policy agent.toml", format!("--policy {ROOT}/docs/ref/agent.toml")),
             ("cd /etc/mtxfleet", "cd .".to_owned()),
