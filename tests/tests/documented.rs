@@ -208,8 +208,9 @@ impl<'a> Desk<'a> {
             ("@10.1.1.20/stream1", format!("@{live}/cam1 <<<secret")),
             ("user add gate", format!("user add gate{}", self.typed)),
             ("user remove camera", "user remove control-room".to_owned()),
-            ("settings edit", "settings edit --from <(mtxfleet settings show)".to_owned()),
+            ("settings edit", "settings edit --from <(mtxfleet settings show --secrets)".to_owned()),
             ("rtsp://viewer:PASSWORD@10.0.0.5:9554/cam1", format!("rtsp://{live}/cam1")),
+            ("rtsp://10.0.0.5:9554", format!("rtsp://{live}")),
             ("rtsp://127.0.0.1:8654/cam1", format!("rtsp://{live}/cam1")),
             // Which needs no window.
             ("ffplay ", "ffprobe ".to_owned()),
@@ -314,7 +315,9 @@ async fn the_manuals_commands_for_aws_work_on_moto() {
     let (moto, url) = start_moto(program, folder.path()).await.expect("it starts");
     let template = std::fs::read_to_string(format!("{ROOT}/packaging/aws/fleet.yaml")).expect("readable");
     let (parameters, _) = template.split_once("\nConditions:").expect("parameters stand first");
-    std::fs::write(folder.path().join("fleet.yaml"), parameters.to_owned() + STACK).expect("written");
+    // moto cannot update a stack that has a list among them.
+    let parameters = parameters.replace("CommaDelimitedList", "String");
+    std::fs::write(folder.path().join("fleet.yaml"), parameters + STACK).expect("written");
 
     let home = folder.path().display().to_string();
     let path = format!("{home}/venv/bin:{}", std::env::var("PATH").unwrap_or_default());
