@@ -79,9 +79,6 @@ struct Candidate {
     /// One of them had no room for that.
     waits: bool,
     looked: bool,
-    /// It has the frames, but at another time than the clocks say. So have old pieces of a camera that plays a clip again and again:
-    /// it is taken only once a run that began just now would be listed.
-    doubted: bool,
     /// Where it would be entered behind a hole, and the frame that was sought when this was found.
     behind: Option<(Cursor, Seen)>,
     sought: Option<Known>,
@@ -173,7 +170,7 @@ impl Log {
                     if may_look
                         && self.looks < LOOKS
                         && now.saturating_sub(self.looking) < self.patience
-                        && let Some(candidate) = self.nearest(now)
+                        && let Some(candidate) = self.nearest()
                     {
                         candidate.looked = true;
                         let ask = Ask::Look(candidate.agent, candidate.piece.clone());
@@ -255,20 +252,19 @@ impl Log {
     }
 
     /// The next piece to look into: by the clocks, the one that is nearest to the frame handed over last.
-    fn nearest(&mut self, now: Duration) -> Option<&mut Candidate> {
+    fn nearest(&mut self) -> Option<&mut Candidate> {
         let last = self.need.tail.last()?.wall;
         let successor = self.successor().map(|successor| successor.piece.start);
         let reading = self.reading.as_ref().map(|reading| &reading.cursor.piece);
-        let is_early = now.saturating_sub(self.progress) < OVER_AFTER;
         let open = self.candidates.iter_mut().filter(|known| {
             let may_follow = reading.is_none_or(|piece| match known.piece.node == piece.node {
                 true => !known.piece.is_same_run(piece) && successor == Some(known.piece.start),
                 // What had ended before this one began has nothing that follows.
                 false => known.piece.end.is_none_or(|end| known.piece.here(end) > piece.here(piece.start)),
             });
-            !known.looked && may_follow && !(known.doubted && is_early)
+            !known.looked && may_follow
         });
-        open.min_by_key(|known| (known.doubted, known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
+        open.min_by_key(|known| (known.piece.distance(last), std::cmp::Reverse(known.piece.start)))
     }
 
     /// The next run of the node whose recording is read, but for those without a frame. A node records a camera once at a
@@ -295,16 +291,7 @@ impl Log {
             let ids: BTreeMap<_, usize> = before.iter().enumerate().map(|(at, known)| (known.piece.id(), at)).collect();
             pieces.iter().map(|piece| ids.get(&piece.id()).copied()).collect()
         };
-        let new = |piece| Candidate {
-            agent,
-            piece,
-            tries: 0,
-            waits: false,
-            looked: false,
-            doubted: false,
-            behind: None,
-            sought: None,
-        };
+        let new = |piece| Candidate { agent, piece, tries: 0, waits: false, looked: false, behind: None, sought: None };
         self.candidates = pieces.into_iter().map(new).collect();
         for (candidate, place) in self.candidates.iter_mut().zip(places) {
             if let Some(known) = place.and_then(|place| before.get_mut(place)) {
@@ -351,6 +338,8 @@ impl Log {
             let known = |seen: &Seen| tail.iter().rev().find(|known| same(seen, known));
             seen.iter().enumerate().rev().find_map(|(at, seen)| Some((at, found.ticks, known(seen)?.wall)))
         });
+        // A camera that plays a clip again and again has the same frames in old pieces. Where clocks agree they tell these apart.
+        let found = found.filter(|(at, _, wall)| seen[*at].wall + 2 * DRIFT >= *wall || !self.clocks_agree());
         let Some((at, ticks, wall)) = found else {
             let there = piece.there(last.wall);
             // Of a run that began behind the one that is read, whose times may have passed its beginning, all is new.
@@ -370,13 +359,6 @@ impl Log {
             }
             return;
         };
-        if self.reading.is_none()
-            && piece.here(seen[at].wall).abs_diff(wall) > 2 * DRIFT
-            && let Some(known) = self.candidates.iter_mut().find(|known| known.piece.is_same(piece) && !known.doubted)
-        {
-            (known.doubted, known.looked) = (true, false);
-            return;
-        }
         if self.reading.is_some() && at + 1 == seen.len() {
             // It has got no further than the one that is read.
             return;
@@ -391,6 +373,12 @@ impl Log {
             Entry { filling: self.need.filling, offset: ticks, by_clock: false, after_hole: false, clock_ahead };
         let last = (seen[at].mark.time, seen[at].wall);
         self.enter(Cursor::new(agent, piece, seen, begin, at + 1), entry, Some(last));
+    }
+
+    /// Those of this machine and of all nodes that have recordings. Of a checkpoint's nothing is known.
+    fn clocks_agree(&self) -> bool {
+        let agrees = |ahead: i64| Duration::from_millis(ahead.unsigned_abs()) < DRIFT;
+        !self.need.fresh_decoder && self.candidates.iter().all(|known| known.piece.ahead.is_some_and(agrees))
     }
 
     /// When the run began that a piece is of, as far as it is listed, by this machine's clock.

@@ -441,7 +441,7 @@ fn an_old_recording_of_a_clip_that_is_played_again_and_again_is_not_taken_for_th
     let [old, mut new] =
         [0..600, 1_475..FRAMES + 100].map(|frames| record("i1", &habits, frames, Duration::from_secs(30)));
     // Its node dies, and a balancer publishes it to the one before, with what it has kept.
-    let taken = habits.shot(1_510).sent;
+    let taken = habits.shot(1_560).sent;
     new.iter_mut().flat_map(|file| &mut file.frames).for_each(|written| written.at = written.at.max(taken));
     let mut world = World::new(habits, vec![("i1", 0, [old, new].concat())], vec![vec![0]]);
     let got = world.run(1_500, 1_600, FRAMES, false);
