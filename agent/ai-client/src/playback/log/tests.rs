@@ -452,10 +452,13 @@ fn an_old_recording_of_a_clip_that_is_played_again_and_again_is_not_taken_for_th
 fn a_node_that_freezes_while_its_recording_is_read_is_left_for_one_that_has_the_same_frames() {
     let [first, second] = [("i1", 0..1_000), ("i2", 950..FRAMES + 100)]
         .map(|(node, frames)| record(node, &PLAIN, frames, Duration::from_secs(30)));
-    let world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
-    let mut world = World { freezes: PLAIN.shot(1_000).sent, ..world };
-    let got = world.run(900, 1_200, FRAMES, false);
-    world.check(&got, 900, "i1 freezes");
+    let mut world = World::new(PLAIN, vec![("i1", 0, first), ("i2", 0, second)], vec![vec![0, 1]; 3]);
+    // Some of these are right after an answer that had frames, when nothing says that it has no more.
+    for frame in 988..1_000 {
+        world.freezes = PLAIN.shot(frame).sent;
+        let got = world.run(900, 1_200, FRAMES, false);
+        world.check(&got, 900, &format!("i1 freezes at frame {frame}"));
+    }
 }
 
 #[test]
