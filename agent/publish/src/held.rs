@@ -96,7 +96,8 @@ impl Held {
         let (now, node) = (publishing.now(), connected.node().clone());
         let path = recipe::path(&recipe.announce).to_owned();
         tracing::info!(path, client = %recipe.client, %node, "a camera publishes");
-        let ring = Ring::new(MOST_BYTES);
+        let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(recipe.announce.body(), &recipe.setups));
+        ring.bridge.h264 = video.as_ref().and_then(Video::h264);
         Self {
             publishing: Arc::clone(publishing),
             place: publishing.hold(Camera { path: path.clone(), client: recipe.client, nodes: vec![node.clone()] }),
@@ -106,7 +107,7 @@ impl Held {
             camera,
             read,
             answers: BytesMut::new(),
-            video: Video::new(recipe.announce.body(), &recipe.setups),
+            video,
             plan: Plan::new(node.clone(), now),
             legs: vec![(Leg::new(0, (node, recipe.url()), connection, (&ring, Start::default()), now), connected)],
             recipe: Arc::new(recipe),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mtxfleet_wire::Mono;
 
-use crate::bridge;
+use crate::bridge::Bridge;
 
 /// How long packets are kept.
 pub const KEPT_FOR: Duration = Duration::from_secs(10);
@@ -53,8 +53,7 @@ pub struct Start {
 pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
-    /// Of the last keyframe that is over.
-    keyframe: Vec<u8>,
+    pub bridge: Bridge,
     end: u64,
     most_bytes: usize,
 }
@@ -97,10 +96,7 @@ impl Ring {
     /// A picture begins with the next packet.
     pub fn begin_frame(&mut self, now: Mono) {
         if let Some(last) = self.frames.back().copied().filter(|last| last.is_keyframe) {
-            let (mut keyframe, from) = (std::mem::take(&mut self.keyframe), last.at);
-            keyframe.clear();
-            self.chunks.range(self.around(from)..).for_each(|chunk| keyframe.extend_from_slice(chunk.behind(from)));
-            self.keyframe = keyframe;
+            self.bridge.keyframe = self.copy(last.at);
         }
         self.frames.push_back(Frame { at: self.end, came: now, is_keyframe: false });
     }
@@ -122,8 +118,8 @@ impl Ring {
         }
         let next = || self.frames.iter().find(|frame| frame.came >= wanted.max(oldest));
         if let Some(frame) = self.frames.iter().rfind(before).or_else(next) {
-            let next = self.chunks.get(self.around(frame.at)).map_or(&[][..], |chunk| chunk.behind(frame.at));
-            return Start { at: frame.at, first: bridge::before(&self.keyframe, next) };
+            let lately = self.frames.iter().nth_back(2).map_or(frame.at, |frame| frame.at);
+            return Start { at: frame.at, first: self.bridge.before(&self.copy(frame.at), &self.copy(lately)) };
         }
         let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.came < wanted.max(oldest)));
         Start { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
@@ -152,6 +148,11 @@ impl Ring {
         self.chunks.get(self.around(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
     }
 
+    /// All from this place on.
+    fn copy(&self, from: u64) -> Vec<u8> {
+        self.chunks.range(self.around(from)..).map(|chunk| chunk.behind(from)).collect::<Vec<_>>().concat()
+    }
+
     fn around(&self, place: u64) -> usize {
         self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= place)
     }
@@ -173,7 +174,7 @@ mod tests {
             if number % 10 == 0 {
                 ring.mark_keyframe();
             }
-            ring.push(at(100 * number), [&[b'$', 0, 0, 96][..], &[number as u8; 96]].concat().into());
+            ring.push(at(100 * number), [&[b'$', 0, 0, 96, 0x80][..], &[number as u8; 95]].concat().into());
         }
         ring
     }

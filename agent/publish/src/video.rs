@@ -1,5 +1,7 @@
 //! Which packets begin a picture, and which pictures are keyframes. No I/O.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
@@ -16,6 +18,8 @@ pub struct Video {
     /// The interleaved channel of its RTP packets.
     channel: u8,
     codec: Codec,
+    /// Its `fmtp`.
+    format: String,
     /// Time of the picture that comes now, and whether it is known to be a keyframe.
     picture: Option<(u32, bool)>,
 }
@@ -50,9 +54,17 @@ impl Video {
                 !control.is_empty() && url.ends_with(&control)
             };
             let media = session.medias.iter().find(named).or_else(|| session.medias.get(index))?;
-            Some(Self { channel: *channel, codec: codec(media)?, picture: None })
+            Some(Self { channel: *channel, codec: codec(media)?, format: attribute(media, "fmtp"), picture: None })
         };
         setups.iter().enumerate().find_map(track)
+    }
+
+    /// The parameter sets in its description (RFC 6184, section 8.1); `None` where it is no H.264.
+    #[must_use]
+    pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
+        let sets = self.format.split([';', ' ']).find_map(|pair| pair.strip_prefix("sprop-parameter-sets="));
+        let decoded = sets.unwrap_or_default().split(',').filter_map(|set| STANDARD.decode(set).ok());
+        (self.codec == Codec::H264).then(|| decoded.collect())
     }
 
     pub fn look(&mut self, channel: u8, packet: &[u8]) -> Seen {
@@ -66,7 +78,7 @@ impl Video {
 }
 
 /// Timestamp and payload (RFC 3550, section 5.1).
-fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
+pub fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
     let [first, _, _, _, a, b, c, d, _, _, _, _, rest @ ..] = packet else { return None };
     let rest = rest.get(4 * usize::from(first & 0x0f)..)?;
     let rest = match (first & 0x10, rest) {
@@ -77,21 +89,23 @@ fn payload(packet: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes([*a, *b, *c, *d]), rest))
 }
 
-/// RFC 6184, section 5.2; RFC 7798, section 4.4. Packets that hold several units have a length of two bytes before each.
+/// Of a packet that holds several: each has a length of two bytes before it.
+pub fn units(mut several: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let [high, low, rest @ ..] = several else { return None };
+        let (unit, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes([*high, *low])))?;
+        several = rest;
+        Some(unit)
+    })
+}
+
+/// RFC 6184, section 5.2; RFC 7798, section 4.4.
 fn begins_keyframe(codec: Codec, payload: &[u8]) -> bool {
     let is_idr = |first: u8| match codec {
         Codec::H264 => first & 0x1f == 5,
         Codec::H265 => (16..=21).contains(&((first >> 1) & 0x3f)),
     };
-    let many = |mut units: &[u8]| {
-        while let [high, low, rest @ ..] = units {
-            if rest.first().is_some_and(|first| is_idr(*first)) {
-                return true;
-            }
-            units = rest.get(usize::from(u16::from_be_bytes([*high, *low]))..).unwrap_or_default();
-        }
-        false
-    };
+    let many = |several| units(several).any(|unit| unit.first().is_some_and(|first| is_idr(*first)));
     match (codec, payload) {
         (Codec::H264, [first, units @ ..]) if first & 0x1f == 24 => many(units),
         (Codec::H264, [first, fragment, ..]) if first & 0x1f == 28 => fragment & 0x80 != 0 && fragment & 0x1f == 5,
