@@ -39,7 +39,7 @@ if grep -qaF /registry/src/ "$root/usr/bin/mtxfleet"; then
     exit 1
 fi
 manual="$root/usr/share/man/man1"
-install -d -m 755 "$root/etc/mtxfleet" "$units" "$documentation" "$manual" "$root/DEBIAN"
+install -d -m 755 "$root/etc/mtxfleet" "$root/etc/mtxfleet-lb" "$units" "$documentation" "$manual" "$root/DEBIAN"
 "$program" man "$manual"
 find "$manual" -type f -exec chmod 644 {} + -exec gzip -9n {} +
 install -m 644 packaging/systemd/* "$units"
@@ -48,6 +48,10 @@ for unit in mtxfleet mtxfleet-doorman mediamtx; do
     sed 's/mtxfleet-doorman\.service/mtxfleet-doorman@%i.service/g' "packaging/systemd/$unit.service" >"$units/$unit@.service"
     chmod 644 "$units/$unit@.service"
 done
+# Balancers that releases before set up have their files in /etc/mtxfleet, for the agent's account.
+sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Open to the world/d; s/mtxfleet-lb/mtxfleet-balancer/' \
+    packaging/systemd/mtxfleet-lb.service >"$units/mtxfleet-balancer.service"
+chmod 644 "$units/mtxfleet-balancer.service"
 install -D -m 644 packaging/debian/sysusers.conf "$root/usr/lib/sysusers.d/mtxfleet.conf"
 install -D -m 644 packaging/debian/systemd.preset "$root/usr/lib/systemd/system-preset/50-mtxfleet.preset"
 install -m 644 CHANGELOG.md docs/guide/runbook.md docs/ref/* "$documentation"

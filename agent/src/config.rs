@@ -39,7 +39,7 @@ pub use access::{Access, Tokens};
 pub use archive::Archive;
 pub use cameras::{Cameras, InventorySource};
 pub use cloud::{AwsCloud, Cloud, CloudDriver, Machine};
-pub use cluster::{Cluster, NodeSection};
+pub use cluster::{Cluster, ClusterTls, NodeSection};
 pub use live::Changes;
 pub use log::{Log, LogFormat};
 pub use mtxfleet_access::password;
@@ -246,7 +246,7 @@ fn sections<'a>(
     root.note("camera", fleets_cameras.unwrap_or_default());
     let node = cluster::node(&root.table("node"), machine);
     let cluster = cluster::cluster(&root.table("cluster"));
-    let access = access::access(&root.table("access"));
+    let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
     let mut mediamtx = mediamtx::mediamtx(&root.table("mediamtx"));
     let webrtc = mediamtx.as_mut().and_then(|mediamtx| mediamtx.rendered.webrtc.as_mut());
     if let Some(webrtc) = webrtc.filter(|webrtc| webrtc.additional_hosts.is_empty()) {

@@ -23,7 +23,9 @@ mod placement;
 mod planning;
 mod python;
 mod relay;
+mod settings;
 mod stitch;
+mod tls;
 mod viewers;
 mod worker_memory;
 mod zones;
@@ -56,7 +58,9 @@ fn main() -> Result<()> {
         "planning" => planning::run(),
         "python" => python::run(rest),
         "relay" => relay::run(),
+        "settings" => settings::run(),
         "stitch" => stitch::run(),
+        "tls" => tls::run(),
         "viewers" => viewers::run(),
         "worker_memory" => worker_memory::run(rest),
         "zones" => zones::run(),

@@ -26,7 +26,7 @@ const VIEWERS: [(usize, f64); 3] = [(1, 1.2), (10, 0.5), (30, 0.3)];
 const PEER: &str = "HAProxy, same run";
 
 /// What is done once, at the opening, is over by then.
-const SETTLED: Duration = Duration::from_secs(3);
+pub const SETTLED: Duration = Duration::from_secs(3);
 
 /// Both balancers, the project's own first.
 struct Pair {
@@ -58,12 +58,12 @@ pub async fn run() -> Result<()> {
     upgraded(&mut pair.balancers[0], &lab).await
 }
 
-async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Habit) -> Result<Vec<OddCamera>> {
+pub async fn cameras(at: SocketAddr, prefix: &str, count: usize, habit: Habit) -> Result<Vec<OddCamera>> {
     try_join_all((0..count).map(async |number| OddCamera::start(at, &format!("{prefix}{number}"), habit).await)).await
 }
 
 /// So many of each of those cameras.
-async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) -> Result<Vec<Watching>> {
+pub async fn viewers(at: SocketAddr, prefix: &str, cameras: usize, each: usize) -> Result<Vec<Watching>> {
     let (mut all, door) = (Vec::new(), Door::default());
     for _ in 0..each {
         let watch = async |number| {

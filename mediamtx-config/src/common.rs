@@ -27,6 +27,9 @@ pub struct FleetWide {
     pub udp_max_payload_size: u16,
     /// Takes 10 bytes off the largest packet unless it is `No`, hence alike everywhere.
     pub rtsp_encryption: RtspEncryption,
+    /// A PEM file with certificate and key: HLS, WHEP and RTMP then speak nothing but TLS (none).
+    #[serde(default)]
+    pub players_pem: Option<String>,
     /// Packets waiting for one reader before any is discarded; a power of two (2048, which is 3 s at 8 Mbit/s, where
     /// MediaMTX's own 512 is under one).
     pub write_queue_size: u32,
@@ -40,6 +43,7 @@ impl FleetWide {
             next_credential: None,
             udp_max_payload_size: 1452,
             rtsp_encryption: RtspEncryption::No,
+            players_pem: None,
             write_queue_size: 2048,
         }
     }
@@ -188,6 +192,10 @@ impl Server<'_> {
         }
         self.render_rtsp(map);
         self.protocols.render(self.trusted_proxies, map);
+        if let Some((pem, address)) = self.fleet.players_pem.as_deref().zip(self.protocols.rtmp) {
+            map.set("rtmpEncryption", "strict".into());
+            map.put("rtmpsAddress", address).put("rtmpServerKey", pem).put("rtmpServerCert", pem);
+        }
         Ok(())
     }
 

@@ -53,6 +53,12 @@ pub struct DistributionServer {
     /// Addresses and networks of load balancers that tell a client's own address: over RTSP by the PROXY protocol, over HTTP
     /// in `X-Forwarded-For` (none).
     pub trusted_proxies: Vec<String>,
+    /// SHA-256 of the one certificate that owners are trusted by behind `rtsps://` (none: the machine's authorities judge).
+    #[serde(default)]
+    pub trusts: Option<String>,
+    /// Sites whose pages may play by HLS and WebRTC, beside MediaMTX's own (none is named: all may).
+    #[serde(default)]
+    pub origins: Option<Vec<String>>,
     /// Beside RTSP (none).
     #[serde(default)]
     pub protocols: Protocols,
@@ -127,6 +133,8 @@ impl DistributionServer {
             close_after: Duration::from_secs(10),
             use_absolute_timestamp: true,
             trusted_proxies: Vec::new(),
+            trusts: None,
+            origins: None,
             protocols: Protocols::default(),
             read_timeout: Duration::from_secs(15),
             log_level: LogLevel::Info,
@@ -170,6 +178,9 @@ impl DistributionServer {
         .put("rtspTransport", "tcp")
         .put("useAbsoluteTimestamp", self.use_absolute_timestamp)
         .put("record", false);
+        if let Some(fingerprint) = &self.trusts {
+            path.put("sourceFingerprint", fingerprint.as_str());
+        }
         let mut paths = Map::default();
         paths.put("~^(.+)$", path);
         file.put("paths", paths);
@@ -189,6 +200,7 @@ impl DistributionServer {
                 false => self.trusted_proxies.clone(),
             };
             file.put("hlsTrustedProxies", believed);
+            self.render_for_players("hls", file);
         }
     }
 
@@ -200,6 +212,17 @@ impl DistributionServer {
                 .put("webrtcLocalTCPAddress", webrtc.tcp.map_or_else(String::new, |tcp| tcp.to_string()))
                 .put("webrtcAdditionalHosts", webrtc.additional_hosts.clone())
                 .put("webrtcTrustedProxies", self.trusted_proxies.clone());
+            self.render_for_players("webrtc", file);
+        }
+    }
+
+    fn render_for_players(&self, protocol: &str, file: &mut Map) {
+        if let Some(origins) = &self.origins {
+            file.put(&format!("{protocol}AllowOrigins"), origins.clone());
+        }
+        if let Some(pem) = self.fleet.players_pem.as_deref() {
+            file.put(&format!("{protocol}Encryption"), true);
+            file.put(&format!("{protocol}ServerKey"), pem).put(&format!("{protocol}ServerCert"), pem);
         }
     }
 

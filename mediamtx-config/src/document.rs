@@ -34,7 +34,8 @@ const OF_THE_FLEET: [(&str, &str); 20] = [
 ];
 
 /// How others end that stay where they are rendered. MediaMTX's stock file, with which many begin, has a default for each.
-const BY_KEY: [&str; 4] = ["Address", "AdditionalHosts", "ServerKey", "ServerCert"];
+const BY_KEY: [&str; 7] =
+    ["Address", "AdditionalHosts", "AllowOrigins", "Encryption", "Fingerprint", "ServerKey", "ServerCert"];
 
 /// MediaMTX's own `readTimeout`, in its stock file, too.
 const STOCK_TIMEOUT: &str = "10s";
@@ -204,7 +205,7 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
                 merge(&mut section, value, &format!("{name}."), told);
                 rendered.set(key, Yaml::Map(section));
             }
-            (there, _) => match reason(&name, there.is_some_and(says_something)) {
+            (there, _) => match reason(&name, there.is_some_and(|there| says_something(key, there))) {
                 Some(why) => told.push(format!("{name} is left as the fleet has it: {why}")),
                 None => rendered.set(key, value.clone()),
             },
@@ -212,10 +213,11 @@ fn merge(rendered: &mut Map, own: &Map, inside: &str, told: &mut Vec<String>) {
     }
 }
 
-fn says_something(value: &Yaml) -> bool {
+fn says_something(key: &str, value: &Yaml) -> bool {
     match value {
-        Yaml::Text(text) => !text.is_empty(),
-        Yaml::List(list) => !list.is_empty(),
+        Yaml::Text(text) => !text.is_empty() && text != "no",
+        // No origin is a choice, and no further host is none.
+        Yaml::List(list) => !list.is_empty() || key.ends_with("AllowOrigins"),
         _ => true,
     }
 }
@@ -233,7 +235,9 @@ fn reason(name: &str, is_rendered: bool) -> Option<&'static str> {
     };
     let by_key = is_rendered && BY_KEY.iter().any(|end| name.ends_with(end));
     let always = OF_THE_FLEET.iter().find(|(pattern, _)| is(pattern)).map(|(_, why)| *why);
-    always.or(by_key.then_some("[mediamtx] in agent.toml sets it"))
+    let section =
+        if name.ends_with("AllowOrigins") { "access.origins sets it" } else { "[mediamtx] in agent.toml sets it" };
+    always.or(by_key.then_some(section))
 }
 
 /// Keys whose values differ.

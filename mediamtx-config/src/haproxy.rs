@@ -163,11 +163,14 @@ pub struct Server {
     /// It speaks TLS only, and so does HAProxy with it, whatever its clients do (false).
     #[serde(default)]
     pub tls: bool,
+    /// A PEM file that holds the certificate which it must show then (none: it is known by its address).
+    #[serde(default)]
+    pub trusted: Option<String>,
 }
 
 impl Server {
     pub fn new(name: impl Into<String>, address: impl ToString, agent: SocketAddr) -> Self {
-        Self { name: name.into(), address: address.to_string(), agent, tls: false }
+        Self { name: name.into(), address: address.to_string(), agent, tls: false, trusted: None }
     }
 }
 
@@ -316,6 +319,7 @@ impl Haproxy {
             let at = format!("{frontend}.servers[{index}]");
             setting::name(&format!("{at}.name"), &server.name)?;
             setting::word(&format!("{at}.address"), &server.address)?;
+            server.trusted.iter().try_for_each(|file| setting::word(&format!("{at}.trusted"), file))?;
             if list[..index].iter().any(|other| other.name == server.name) {
                 return invalid(&at, format!("{} is there twice; give each server once", server.name));
             }

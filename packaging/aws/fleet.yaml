@@ -58,6 +58,11 @@ Parameters:
     Type: String
     Default: ""
     Description: A zone of yours in Route 53, in which live.DOMAIN names the balancer; empty, its own name will do.
+  Strict:
+    Type: String
+    Default: "true"
+    AllowedValues: ["false", "true"]
+    Description: TLS between the machines, and least rights (cluster.strict). Say false to keep a stack of an earlier release as it is.
   PermissionsBoundary:
     Type: String
     Default: ""
@@ -140,6 +145,7 @@ Conditions:
   HasSecurityGroups: !Not [!Equals [!Join ["", !Ref SecurityGroups], ""]]
   HasCertificate: !Not [!Equals [!Ref Certificate, ""]]
   HasDomain: !Not [!Equals [!Ref Domain, ""]]
+  IsStrict: !Equals [!Ref Strict, "true"]
   HasBoundary: !Not [!Equals [!Ref PermissionsBoundary, ""]]
   HasKey: !Not [!Equals [!Ref KeyName, ""]]
   HasOperators: !Not [!Equals [!Ref OperatorNetwork, ""]]
@@ -257,6 +263,15 @@ Resources:
       IpProtocol: tcp
       FromPort: 8554
       ToPort: 8554
+  BetweenNodesRtsps:
+    Type: AWS::EC2::SecurityGroupIngress
+    Properties:
+      Description: The same through TLS
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtNodes
+      IpProtocol: tcp
+      FromPort: 8322
+      ToPort: 8322
   BetweenNodesAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Properties:
@@ -322,6 +337,16 @@ Resources:
       IpProtocol: tcp
       FromPort: 8554
       ToPort: 8554
+  CameraBalancersToRtsps:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasCameraBalancers
+    Properties:
+      Description: The same through TLS
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtCameraBalancers
+      IpProtocol: tcp
+      FromPort: 8322
+      ToPort: 8322
   CameraBalancersToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasCameraBalancers
@@ -385,6 +410,16 @@ Resources:
       IpProtocol: tcp
       FromPort: 8554
       ToPort: 8554
+  ReaderBalancersToRtsps:
+    Type: AWS::EC2::SecurityGroupIngress
+    Condition: HasReaderBalancers
+    Properties:
+      Description: The same through TLS
+      GroupId: !Ref AtNodes
+      SourceSecurityGroupId: !Ref AtReaderBalancers
+      IpProtocol: tcp
+      FromPort: 8322
+      ToPort: 8322
   ReaderBalancersToAgents:
     Type: AWS::EC2::SecurityGroupIngress
     Condition: HasReaderBalancers
@@ -486,6 +521,8 @@ Resources:
           [cluster]
           name = "${AWS::StackName}"
           key = "{{resolve:secretsmanager:${ClusterKey}}}"
+          starts_strict = ${Strict}
+          ${Tls}
           [http]
           token = "{{resolve:secretsmanager:${OperatorToken}}}"
           worker_token = "{{resolve:secretsmanager:${WorkerToken}}}"
@@ -507,6 +544,8 @@ Resources:
           [distribution]
           max = ${Distribution}
         - Ingestion: !FindInMap [Ingestion, !Ref Cameras, Max]
+          # Players come by `mtxfleet balancer` or not at all.
+          Tls: !If [IsStrict, 'tls = "all"', ""]
           IngestionMin: !FindInMap [Ingestion, !Ref Cameras, Min]
           Distribution: !FindInMap [Distribution, !Ref Readers, Max]
 
@@ -910,11 +949,11 @@ Resources:
                     token=$(mtxfleet secret ${WorkerToken}) && break
                     sleep 3
                 done
-                [ -z "$token" ] || echo "$token" | install -o mtxfleet -m 600 /dev/stdin /etc/mtxfleet/worker.token
+                [ -z "$token" ] || echo "$token" | install -m 640 /dev/stdin /etc/mtxfleet-lb/worker.token
             write_files:
               - path: /etc/mtxfleet/logs.conf
                 content: GROUP=${Logs}
-              - path: /etc/mtxfleet/balancer.conf
+              - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
                   OPTIONS=--name {{ v1.instance_id }}.{{ v1.availability_zone }} --agents http://${AgentBalancer.DNSName}:8780 --ingestion-bind 0.0.0.0:8554
   CameraBalancerGroup:
@@ -960,11 +999,11 @@ Resources:
                     token=$(mtxfleet secret ${WorkerToken}) && break
                     sleep 3
                 done
-                [ -z "$token" ] || echo "$token" | install -o mtxfleet -m 600 /dev/stdin /etc/mtxfleet/worker.token
+                [ -z "$token" ] || echo "$token" | install -m 640 /dev/stdin /etc/mtxfleet-lb/worker.token
             write_files:
               - path: /etc/mtxfleet/logs.conf
                 content: GROUP=${Logs}
-              - path: /etc/mtxfleet/balancer.conf
+              - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
                   OPTIONS=--name {{ v1.instance_id }}.{{ v1.availability_zone }} --agents http://${AgentBalancer.DNSName}:8780 --distribution-bind 0.0.0.0:9554 --hls-bind 0.0.0.0:9888 --whep-bind 0.0.0.0:9889
   # One group for both would end a machine of its own choice whenever one zone has more, and a template cannot forbid that.
@@ -1027,13 +1066,12 @@ Resources:
               - |
                 # This runs at every boot, and a node needs no secret. What a machine was set up with before it is one may be old.
                 if [ ! -e /var/lib/mtxfleet/generation ]; then
-                    umask 077
                     for try in 1 2 3 4 5 6 7 8 9 10; do
                         settings=$(mtxfleet secret ${Settings}) && break
                         sleep 3
                     done
-                    if [ -n "$settings" ] && printf 'role = "ingestion"\n%s\n' "$settings" >/etc/mtxfleet/init.toml; then
-                        (cd /etc/mtxfleet && rm -f agent.toml mediamtx.yml cluster.key http.token worker.token)
+                    if [ -n "$settings" ] && printf 'role = "ingestion"\n%s\n' "$settings" | install -T -m 600 /dev/stdin /etc/mtxfleet/init.toml; then
+                        (cd /etc/mtxfleet && rm -f agent.toml mediamtx.yml fleet.pem cluster.key http.token worker.token)
                     fi
                 fi
   IngestionNodes:
@@ -1091,13 +1129,12 @@ Resources:
               - |
                 # This runs at every boot, and a node needs no secret. What a machine was set up with before it is one may be old.
                 if [ ! -e /var/lib/mtxfleet/generation ]; then
-                    umask 077
                     for try in 1 2 3 4 5 6 7 8 9 10; do
                         settings=$(mtxfleet secret ${Settings}) && break
                         sleep 3
                     done
-                    if [ -n "$settings" ] && printf 'role = "distribution"\n%s\n' "$settings" >/etc/mtxfleet/init.toml; then
-                        (cd /etc/mtxfleet && rm -f agent.toml mediamtx.yml cluster.key http.token worker.token)
+                    if [ -n "$settings" ] && printf 'role = "distribution"\n%s\n' "$settings" | install -T -m 600 /dev/stdin /etc/mtxfleet/init.toml; then
+                        (cd /etc/mtxfleet && rm -f agent.toml mediamtx.yml fleet.pem cluster.key http.token worker.token)
                     fi
                 fi
   DistributionNodes:

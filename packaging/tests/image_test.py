@@ -193,13 +193,13 @@ class OnMachines(unittest.TestCase):
         worker.wait_for_more(50)
         return worker
 
-    def started(self) -> Machine:
+    def started(self, more: str = "") -> Machine:
         """A lone ingestion node."""
         machine = self.machine(1)
         machine.boot()
         self.wait_up(machine)
         init = f"mtxfleet init --role ingestion --advertise {machine.address} --set cluster.min_ingestion=0"
-        self.began(machine.run(init))
+        self.began(machine.run(f"{init} {more}"))
         machine.run("systemctl start mediamtx mtxfleet")
         self.wait_ready(machine)
         return machine
@@ -317,12 +317,15 @@ write_files:
         node = self.started()
         self.camera(node)
         options = f"OPTIONS=--agents http://{node.address}:8780 --ingestion-bind 0.0.0.0:8554\n"
-        balancer = self.machine(2, {"/etc/mtxfleet/balancer.conf": options})
+        balancer = self.machine(2, {"/etc/mtxfleet-lb/balancer.conf": options})
         balancer.boot()
         self.watch(balancer)
+        self.assertEqual(set(balancer.run("ps -o user:20= -C haproxy,mtxfleet").split()), {"mtxfleet-lb"})
+        self.assertIsNone(balancer.tries("runuser -u mtxfleet-lb -- ls /etc/mtxfleet"))
 
     def test_an_upgrade_of_a_load_balancer_cuts_no_camera_and_leaves_no_old_process(self) -> None:
-        node = self.started()
+        """One that a release before has set up, in a fleet of that time: what goes through TLS would keep the old process."""
+        node = self.started("--set cluster.starts_strict=false")
         options = f"OPTIONS=--agents http://{node.address}:8780 --ingestion-bind 0.0.0.0:8554\n"
         balancer = self.machine(2, {"/etc/mtxfleet/balancer.conf": options})
         balancer.boot()
@@ -516,6 +519,28 @@ class Package(OnMachines):
         self.assertNotEqual(process(machine, "mediamtx"), server)
         machine.run("systemctl revert mediamtx && systemctl restart mediamtx mtxfleet")
         self.wait_ready(machine)
+
+    def test_the_agents_account_leads_root_to_no_file_and_no_program(self) -> None:
+        machine = self.started()
+        secret = "ff" * 32
+        machine.run(f"echo {secret} >/root/secret; chmod 600 /root/secret; systemctl stop mtxfleet mediamtx")
+
+        def agent_does(command: str) -> None:
+            machine.run("cd /etc/mtxfleet && runuser -u mtxfleet -- sh -e", command)
+
+        agent_does("printf '#!/bin/sh\\ntouch /tmp/ran\\n' >run; chmod +x run; ln -s /root/secret out.yml")
+        agent_does("""sed -i '/^file = /c program = "/etc/mtxfleet/run"' agent.toml""")
+        machine.run("mtxfleet render mediamtx --output /root/rendered.yml && test ! -e /tmp/ran")
+        machine.tries("mtxfleet render mediamtx --output /etc/mtxfleet/out.yml")
+        agent_does("ln -s /root distribution")
+        self.assertIsNone(machine.tries("mtxfleet init --role distribution --beside"))
+        agent_does("ln -sf /root/secret cluster.key")
+        self.assertIsNone(machine.tries("mtxfleet invite"))
+        agent_does("rm agent.toml; ln -s /root/secret init.toml")
+        self.assertIsNone(machine.tries("systemctl restart mtxfleet-init"))
+        self.assertNotIn(secret, machine.run("journalctl --no-pager"))
+        self.assertEqual(machine.run("stat -c %U /root/secret; cat /root/secret").split(), ["root", secret])
+        machine.run("test ! -e /root/agent.toml")
 
     def test_a_reload_takes_what_has_changed_and_refuses_what_is_wrong(self) -> None:
         machine = self.started()

@@ -177,7 +177,7 @@ class Template(unittest.TestCase):
         for name in ("IngestionNodes", "Role"):
             self.assertIn("!If [HasCameraBalancers, !Ref AWS::NoValue, !Ref IngestionTargets]", resource(name))
         rules = [text for text in all_resources().values() if "SourceSecurityGroupId: !Ref AtCameraBalancers\n" in text]
-        self.assertEqual(re.findall(r"ToPort: (\d+)", "".join(rules)), ["8554", "8780", "8790"])
+        self.assertEqual(re.findall(r"ToPort: (\d+)", "".join(rules)), ["8554", "8322", "8780", "8790"])
         rows = re.findall(r'"(\d+)": \{.* Balancers: (\d+),', TEMPLATE)
         self.assertEqual([int(cameras) <= 100 * (int(balancers) - 1) for cameras, balancers in rows], [True] * 5)
 
@@ -185,7 +185,7 @@ class Template(unittest.TestCase):
         self.assertEqual(re.findall(r"Resource: (!Ref \w+)", resource("BalancerRole")), ["!Ref WorkerToken"])
         for name in ("CameraBalancerMachine", "ReaderBalancerMachine"):
             self.assertIn("mtxfleet secret ${WorkerToken}", resource(name))
-            self.assertIn("-m 600 /dev/stdin /etc/mtxfleet/worker.token", resource(name))
+            self.assertIn("-m 640 /dev/stdin /etc/mtxfleet-lb/worker.token", resource(name))
 
     def test_only_ingestion_nodes_write_the_archive(self) -> None:
         self.assertIn("!GetAtt Profile.Arn", resource("IngestionMachine"))

@@ -24,7 +24,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const HERE: [&str; 9] = [
     "mtxfleet ",
     "target/debug/mtxfleet ",
-    "sudo systemctl start mtxfleet-balancer",
+    "sudo systemctl start mtxfleet-lb",
     "ffmpeg ",
     "ffplay ",
     "export ",
@@ -194,12 +194,13 @@ impl<'a> Desk<'a> {
         let tried = format!("rtsp://{}/tried", lab.balancer.ingest);
         let names = [
             ("target/debug/mtxfleet", "mtxfleet".to_owned()),
-            ("systemctl start mtxfleet-balancer", "mtxfleet balancer $(sed s/^OPTIONS=// balancer.conf)".to_owned()),
+            ("systemctl start mtxfleet-lb", "mtxfleet balancer $(sed s/^OPTIONS=// balancer.conf)".to_owned()),
             ("sudo ", String::new()),
             ("mtxfleet balancer", format!("mtxfleet balancer --rtsp-program bin/rtsp --dir balancer-{}", self.typed)),
             ("mtxfleet relay", format!("mtxfleet relay --listen {}", loopback.port()?)),
             ("--policy agent.toml", format!("--policy {ROOT}/docs/ref/agent.toml")),
             ("cd /etc/mtxfleet", "cd .".to_owned()),
+            ("/etc/mtxfleet-lb/", "./".to_owned()),
             ("/etc/mtxfleet/", "./".to_owned()),
             ("--cluster fleet", format!("--cluster {CLUSTER}")),
             ("rtsp://live.example:9554", format!("rtsp://{live}")),

@@ -41,6 +41,15 @@ async fn every_door_opens_to_whom_the_security_page_says_and_to_nobody_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_listens_between_the_machines_of_a_strict_fleet_hears_no_login_and_no_picture() {
+    let (server, tls) = match doors::real().await {
+        Some(server) => (server, "all"),
+        None => (best_server().await, "on"),
+    };
+    doors::nothing_secret_is_heard(server, tls).await.expect("nothing");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url() {
     if let Some(server) = viewers::real("HLS and WebRTC viewers in a browser").await {
         viewers::drains_cut_browsers_once(server).await.expect("they watch");

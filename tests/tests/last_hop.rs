@@ -8,6 +8,7 @@ use mtxfleet_tests::compare::compare;
 use mtxfleet_tests::lab::camera::CameraKind;
 use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
 use mtxfleet_tests::lab::last_hop::{Event, Stage};
+use mtxfleet_tests::lab::node::Settings;
 use mtxfleet_tests::lab::relay::FfmpegReader;
 use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::lab::{self, Lab, operator};
@@ -47,6 +48,42 @@ async fn nobody_notices_that_nodes_of_either_role_are_drained_killed_and_frozen(
     let events = events.map(|event| [(event, Role::Ingestion), (event, Role::Distribution)]);
     let server = tokio::task::spawn_blocking(server_binary::find).await.expect("no panic").expect("one of them");
     nobody_notices_an_upgrade_nor(server, events.as_flattened()).await.expect("nobody is cut off");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nobody_notices_that_a_fleet_becomes_strict_nor_what_happens_to_its_nodes_then_on_mediamtx() {
+    let Some(server) = crate::fleet::soak::doors::real().await else { return };
+    let _turn = lab::turn().await;
+    becomes_strict(server).await.expect("nobody is cut off");
+}
+
+async fn becomes_strict(server: ServerBinary) -> Result<()> {
+    let mut stage = Stage::start_with(server, &[25], Settings { server_files: true, ..Settings::demo() }).await?;
+    let file = stage.lab.folder().join("settings.toml");
+    std::fs::write(&file, "cluster.strict = true\n")?;
+    let run = async |command: &[&str]| -> Result<()> {
+        let agent = stage.lab.nodes[0].agent.url();
+        let (is_done, said) = operator::mtxfleet(&stage.lab.token, &[command, &["--agent", &agent]].concat()).await?;
+        ensure!(is_done, "{said}");
+        Ok(())
+    };
+    run(&["settings", "edit", "--from", &file.display().to_string()]).await?;
+    wait_for("all nodes to speak TLS", 4 * PATIENCE, async || -> Result<()> {
+        run(&["apply"]).await?;
+        let members = stage.lab.nodes[0].agent.fleet().await?.members;
+        ensure!(members.iter().flat_map(|member| &member.facts).all(|facts| facts.tls.rtsps.is_some()), "{members:?}");
+        Ok(())
+    })
+    .await?;
+    for event in [Event::Drain, Event::Kill, Event::Freeze] {
+        for role in [Role::Ingestion, Role::Distribution] {
+            stage.happen(event, role, "cam1").await?;
+        }
+    }
+    for fate in stage.finish().await? {
+        ensure!(fate.noticed_nothing(), "{fate:#?}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

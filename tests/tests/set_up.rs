@@ -95,7 +95,7 @@ impl Fleet {
         ];
         std::fs::create_dir_all(&directory)?;
         std::fs::write(at("own.yml"), "# Settings of our own.\n")?;
-        for key in ["gossip.listen", "resolver.listen", "balancer.haproxy.agent_check"] {
+        for key in ["gossip.listen", "mediamtx.rtsps", "resolver.listen", "balancer.haproxy.agent_check"] {
             settings.push(format!("{key}={}", loopback.port()?));
         }
         for key in ["api", "metrics", "playback"] {

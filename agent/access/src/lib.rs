@@ -38,6 +38,7 @@ use url::Url;
 
 use self::rules::User;
 
+pub use mediamtx_config::Network;
 pub use server::DoormanServer;
 pub use settings::{Access, Tokens};
 

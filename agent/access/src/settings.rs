@@ -30,6 +30,8 @@ pub struct Access {
     pub doorman: SocketAddr,
     /// Load balancers, which tell the addresses of their clients (none).
     pub balancers: Vec<Network>,
+    /// Sites whose pages may play, beside the fleet's own (in a strict fleet none, else all).
+    pub origins: Option<Vec<String>>,
     /// When the next password ends.
     pub next_end: Option<UnixMillis>,
 }
@@ -54,7 +56,7 @@ impl Access {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
         // MediaMTX need not ask for these.
         let doorman = ([127, 0, 0, 1], 0).into();
-        Self { users, http: None, tokens: None, doorman, balancers: Vec::new(), next_end: None }
+        Self { users, http: None, tokens: None, doorman, balancers: Vec::new(), origins: None, next_end: None }
     }
 
     /// Nobody gets in.
@@ -104,7 +106,15 @@ impl Access {
 }
 
 /// Outer `None`: an error was noted. Inner `None`: there is no such section.
-pub fn access(section: &Section<'_>) -> Option<Option<Access>> {
+pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> {
+    let http_url = |text: &str| match http_url(text)? {
+        url if is_strict && url.scheme() == "http" && !is_here(&url) => {
+            Err("is on another machine, and who listens in could read logins or change the answer; write https://"
+                .to_owned())
+        }
+        url => Ok(url),
+    };
+    let origins = section.list("origins", origin).map(|origins| section.has("origins").then_some(origins));
     let balancers = section.list("balancers", |text| text.parse::<Network>());
     let http = section.optional("http", "none", "https://login.example/mediamtx", http_url);
     let jwks = section.optional("jwks", "none", "https://id.example/jwks", http_url);
@@ -145,7 +155,24 @@ pub fn access(section: &Section<'_>) -> Option<Option<Access>> {
     }
     let (issuer, audience, claim) = (issuer?, audience?, claim?);
     let tokens = jwks.map(|jwks| Tokens { jwks, issuer, audience, claim });
-    Some(Some(Access { users, http, tokens, doorman: doorman?, balancers: balancers?, next_end }))
+    Some(Some(Access { users, http, tokens, doorman: doorman?, balancers: balancers?, origins: origins?, next_end }))
+}
+
+fn is_here(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// As browsers send it. MediaMTX takes a `*` in its host, too.
+fn origin(text: &str) -> Result<String, String> {
+    let site = ["https://", "http://"]
+        .iter()
+        .find_map(|scheme| text.strip_prefix(scheme))
+        .map(|site| site.trim_end_matches('/'));
+    if text == "*" || site.is_some_and(|site| !site.is_empty() && !site.contains(['/', '?', '#', ' '])) {
+        return Ok(text.trim_end_matches('/').to_owned());
+    }
+    Err(format!("{text:?} is no site; write https://app.example without a path, or * for all"))
 }
 
 fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(User, Option<UnixMillis>)> {

@@ -20,7 +20,7 @@ const FLEET: &str = "0123456789abcdef0123456789abcdef";
 fn doorman(access: &str) -> Arc<Doorman> {
     install_crypto();
     let text = format!("[access]\n{access}");
-    let read = section::read(&text, "agent.toml", |root| settings::access(&root.table("access")));
+    let read = section::read(&text, "agent.toml", |root| settings::access(&root.table("access"), false));
     let access = read.unwrap_or_else(|errors| panic!("{errors}"));
     let fleet = Credentials { user: "fleet".to_owned(), password: FLEET.to_owned() };
     Arc::new(Doorman::new(access.as_ref(), vec![fleet]).unwrap())

@@ -61,11 +61,8 @@ async fn agent(settings: &Settings, http: &reqwest::Client, agent: &Url) -> Resu
     }
     // The least that needs the token: what this one node has recorded just now.
     let url = format!("{}/v1/recordings/{}?here=true&ago=0", agent.as_str().trim_end_matches('/'), settings.stream);
-    let mut request = http.get(url).timeout(ANSWER);
-    if let Some(token) = settings.token() {
-        request = request.bearer_auth(token);
-    }
-    let answer = request.send().await.map_err(|error| with_causes(&error))?;
+    let answer =
+        crate::login::send(settings, http.get(url).timeout(ANSWER)).await.map_err(|error| with_causes(&error))?;
     match answer.status().as_u16() {
         401 | 403 => {
             let said = answer.text().await.unwrap_or_default();

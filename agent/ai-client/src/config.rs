@@ -231,6 +231,8 @@ pub(crate) struct Settings {
     pub rtp_packets: bool,
     pub follow: Option<Follow>,
     pub entrance: Option<Arc<dyn Entrance>>,
+    /// An agent has asked for the login.
+    pub shows_login: Arc<std::sync::atomic::AtomicBool>,
     /// A second leg at another node.
     pub redundant: bool,
     /// Frames can be had from recordings.
@@ -356,6 +358,7 @@ impl TryFrom<StreamConfig> for Settings {
             redundant: raw.redundancy == 2,
             follow: raw.follow,
             entrance: raw.entrance,
+            shows_login: Arc::default(),
             recordings: raw.recordings && !agents.is_empty() && raw.latest.is_none(),
             recording_timeout: raw.recording_timeout,
             agents,

@@ -13,7 +13,12 @@ pub trait Entrance: std::fmt::Debug + Send + Sync {
     fn pass<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, std::io::Result<Pass>>;
 
     /// The server did not take it.
-    fn refused(&self, pass: &Pass);
+    fn refused(&self, _pass: &Pass) {}
+
+    /// For whom recordings are read, and where that one is.
+    fn viewer(&self) -> Option<(Pass, std::net::IpAddr)> {
+        None
+    }
 }
 
 /// For one leg.
@@ -21,6 +26,8 @@ pub trait Entrance: std::fmt::Debug + Send + Sync {
 pub struct Pass {
     /// `host:port`.
     pub rtsp: String,
+    /// That is a door, which takes one connection: the server behind it has been reached.
+    pub is_door: bool,
     pub login: Option<Credentials>,
     /// What stands in the URL behind worker and leg, such as a token; empty or not.
     pub query: String,

@@ -287,6 +287,7 @@ fn is_repeat(error: &retina::Error) -> bool {
 /// Ends when a server that does not answer cannot even be connected to. One that has to fetch the stream takes long as well.
 async fn unreachable(settings: &Settings, target: &Target, pass: Option<&Pass>) -> LegError {
     let address = match (pass, target) {
+        (Some(Pass { is_door: true, .. }), _) => return std::future::pending().await,
         (Some(Pass { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => rtsp.clone(),
         (None, Target::StableUrl | Target::Apart) => address_of(&settings.base, settings.tls.is_some()),
     };

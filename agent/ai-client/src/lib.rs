@@ -37,6 +37,7 @@ pub mod frame;
 /// For the agent's fuzz targets; no part of what programs are promised.
 #[doc(hidden)]
 pub mod fuzzing;
+mod login;
 pub mod metrics;
 /// For the relay, whose readers may be slow as well; no part of what programs are promised.
 #[doc(hidden)]

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use mtxfleet_tls::{Trusted, trusting};
+use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use sha2::{Digest as _, Sha256};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -54,22 +53,17 @@ impl Tls {
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let custom = |verifier: Arc<dyn ServerCertVerifier>| {
-            builder.clone().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()
-        };
         let config = match trust {
             Trust::Machine => {
                 let verifier = rustls_platform_verifier::Verifier::new(provider)
                     .map_err(|error| format!("this machine's certificate authorities: {error}"))?;
-                custom(Arc::new(verifier))
+                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth()
             }
             Trust::Authorities(file) => {
                 let roots = authorities(file).map_err(|fault| format!("{}: {fault}", file.display()))?;
-                builder.clone().with_root_certificates(roots).with_no_client_auth()
+                builder.with_root_certificates(roots).with_no_client_auth()
             }
-            Trust::Certificate(fingerprint) => {
-                custom(Arc::new(Pinned { sha256: Some(sha256(fingerprint)?), provider }))
-            }
+            Trust::Certificate(fingerprint) => trusting(Trusted::Only(sha256(fingerprint)?)),
         };
         let authorities = if let Trust::Authorities(file) = trust { Some(file.clone()) } else { None };
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities, name: name(host)? })
@@ -90,11 +84,7 @@ impl Tls {
     /// Never, with the provider that is built in.
     #[doc(hidden)]
     pub fn of_this_machine() -> Result<Self, String> {
-        let provider = Arc::new(ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let verifier = Arc::new(Pinned { sha256: None, provider });
-        let config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+        let config = trusting(Trusted::Anybody);
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
@@ -135,60 +125,10 @@ fn authorities(file: &std::path::Path) -> Result<RootCertStore, String> {
     if roots.is_empty() { Err("no certificate in it".to_owned()) } else { Ok(roots) }
 }
 
-fn sha256(hexadecimal: &str) -> Result<[u8; 32], String> {
-    let digits: Vec<u8> = hexadecimal.bytes().filter(|byte| *byte != b':').collect();
-    let byte = |pair: &[u8]| {
-        let all_digits = pair.len() == 2 && pair.iter().all(u8::is_ascii_hexdigit);
-        u8::from_str_radix(std::str::from_utf8(pair).ok().filter(|_| all_digits)?, 16).ok()
-    };
-    let bytes: Option<Vec<u8>> = digits.chunks(2).map(byte).collect();
-    let bytes = bytes.and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    bytes.ok_or_else(|| "a SHA-256 fingerprint is 64 hexadecimal digits".to_owned())
-}
-
-/// Trusts one certificate, or any. Who shows it must also have its key, as ever.
-#[derive(Debug)]
-struct Pinned {
-    sha256: Option<[u8; 32]>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.sha256.is_none_or(|trusted| Sha256::digest(end_entity.as_ref()).as_slice() == trusted) {
-            return Ok(ServerCertVerified::assertion());
-        }
-        Err(rustls::Error::General("the server has another certificate than the one that is trusted".to_owned()))
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
+fn sha256(hexadecimal: &str) -> Result<String, String> {
+    let digits = hexadecimal.replace(':', "").to_ascii_lowercase();
+    let fits = digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if fits { Ok(digits) } else { Err("a SHA-256 fingerprint is 64 hexadecimal digits".to_owned()) }
 }
 
 #[cfg(test)]
@@ -200,7 +140,7 @@ mod tests {
         let plain = "00ff".repeat(16);
         let colons: Vec<String> = plain.as_bytes().chunks(2).map(|p| String::from_utf8_lossy(p).into_owned()).collect();
         assert_eq!(sha256(&plain), sha256(&colons.join(":")));
-        assert!(sha256(&plain).is_ok_and(|bytes| bytes[..2] == [0, 255]));
+        assert_eq!(sha256(&plain.to_uppercase()).as_ref(), Ok(&plain));
         for bad in ["", "00", &plain[1..], "zz".repeat(32).as_str(), "+f".repeat(32).as_str(), "é".repeat(32).as_str()]
         {
             assert!(sha256(bad).is_err(), "{bad}");

@@ -20,7 +20,7 @@ use crate::live::{self, Server};
 use crate::opener::Opener;
 use crate::program::{Program, Running};
 use crate::rtsp::process::{Process, Settings};
-use crate::settings::{Frontends, description};
+use crate::settings::{Frontends, TRUSTED, description, trusted};
 
 /// A launched node is in HAProxy after this and two checks of its agent at most.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -165,11 +165,11 @@ impl Balancer {
     async fn follow(&mut self) -> io::Result<()> {
         let (heard, running) = tokio::join!(self.agents.ask(&self.known.fleet), self.program.look());
         let (now, running) = (Mono(self.started.elapsed()), running?);
-        let renewal = self.look_at_certificate();
         let is_led = heard.as_ref().is_ok_and(|view| self.known.fleet.is_led_by(self.agents.last(), &view.cluster));
         if let (Ok(view), true) = (&heard, is_led) {
             self.known.fleet.hear(now, view);
         }
+        let renewal = self.look_at_certificates();
         if let Some(Running { servers, hashes_ids, .. }) = &running {
             self.has_run = true;
             self.hashes_ids = *hashes_ids;
@@ -219,14 +219,16 @@ impl Balancer {
     }
 
     /// A renewed one is taken once it was the same twice: whoever writes it may be in the middle of that.
-    fn look_at_certificate(&mut self) -> io::Result<()> {
-        let found = certificate_of(&self.frontends)?;
-        if found != self.certificate && found == self.renewed {
-            self.description = description(&self.frontends, &self.dir, &found).map_err(io::Error::other)?;
-            self.certificate.clone_from(&found);
-        }
-        self.renewed = found;
-        Ok(())
+    fn look_at_certificates(&mut self) -> io::Result<()> {
+        let found = certificate_of(&self.frontends).map(|found| {
+            if found == self.renewed {
+                self.certificate.clone_from(&found);
+            }
+            self.renewed = found;
+        });
+        let all = self.certificate.clone() + &trusted(&self.settings(), &self.known.fleet);
+        self.description = description(&self.frontends, &self.dir, &all).map_err(io::Error::other)?;
+        found
     }
 
     /// HAProxy may be started by anybody at any time: its files are written before it is told.
@@ -269,6 +271,7 @@ impl Balancer {
         let starts = self.known.following.starts(fleet, &wanted, &self.servers);
         replace(&self.dir.join("known.json"), &serde_json::to_string(&self.known)?)?;
         replace(&self.dir.join("servers.state"), &live::state_file(&starts))?;
+        replace(&self.dir.join(TRUSTED), &trusted(&settings, fleet))?;
         replace(&self.dir.join("haproxy.cfg"), &settings.render().map_err(io::Error::other)?)
     }
 }

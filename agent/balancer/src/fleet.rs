@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, Role, ServerHealth};
+use mtxfleet_connection::node::Way;
+use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, NodeTls, Role, ServerHealth};
 use serde::{Deserialize, Serialize};
 
 /// Where agents answer HAProxy unless their configuration says otherwise; those of older releases do not tell.
@@ -42,6 +43,9 @@ pub struct Node {
     /// Whether its RTSP server speaks TLS only; `None` until its agent has looked.
     #[serde(default)]
     pub tls: Option<bool>,
+    /// What it offers the fleet, known since then, too.
+    #[serde(default)]
+    pub offers: NodeTls,
     pub agent_check: SocketAddr,
     /// `http://host:port` of its agent.
     pub agent: String,
@@ -66,6 +70,7 @@ impl Node {
             role: facts.role,
             rtsp,
             tls: (load.server == ServerHealth::Up).then_some(load.rtsp_tls),
+            offers: facts.tls.clone(),
             agent_check: SocketAddr::new(
                 rtsp.ip(),
                 if facts.agent_check == 0 { AGENT_CHECK } else { facts.agent_check },
@@ -89,6 +94,12 @@ impl Node {
     /// Whoever was asked last hears it.
     pub const fn is_heard(&self) -> bool {
         self.silent == 0
+    }
+
+    /// To its RTSP server.
+    pub fn way(&self) -> Way {
+        let own = if self.tls == Some(true) { Way::AnyCertificate } else { Way::Plain };
+        self.offers.rtsps.clone().map_or(own, Way::Vouched)
     }
 
     /// Where its agent's API is.
@@ -125,6 +136,7 @@ impl Fleet {
                 role,
                 rtsp: address,
                 tls: None,
+                offers: NodeTls::default(),
                 agent_check: address,
                 agent,
                 state,
@@ -177,7 +189,13 @@ impl Fleet {
         }
         for member in &view.members {
             match (Node::of(member), self.nodes.get_mut(&member.node)) {
-                (Some(node), Some(known)) if node.has_agent() => *known = Node { tls: node.tls.or(known.tls), ..node },
+                (Some(node), Some(known)) if node.has_agent() => {
+                    let offers = match node.tls {
+                        Some(_) => node.offers,
+                        None => NodeTls { agent: node.offers.agent, ..known.offers.clone() },
+                    };
+                    *known = Node { tls: node.tls.or(known.tls), offers, ..node };
+                }
                 (Some(node), None) => _ = self.nodes.insert(member.node.clone(), node),
                 (_, Some(known)) => known.missing = 0,
                 (None, None) => {}

@@ -9,6 +9,9 @@ use mtxfleet_wire::{NodeId, Role, fnv1a};
 use crate::fleet::{Fleet, Node, server_name};
 use crate::rtsp::process::{Bind, Who};
 
+/// The file with the certificates of the fleet, by which HAProxy verifies nodes.
+pub const TRUSTED: &str = "nodes.pem";
+
 /// Where clients connect, and what else an operator chooses.
 #[derive(Debug, Clone, Default)]
 pub struct Frontends {
@@ -63,13 +66,19 @@ impl Frontends {
     /// What HAProxy is to run with in front of this fleet. The folder holds its files.
     pub fn settings(&self, fleet: &Fleet, dir: &Path) -> Haproxy {
         let path = |name: &str| Some(dir.join(name).display().to_string());
+        let verified = |server: Server| Server { tls: true, trusted: path(TRUSTED), ..server };
         let servers = |role: Role, port: Option<u16>| {
             let nodes = fleet.nodes.iter().filter(|(_, node)| node.role == role);
             let server = nodes.map(|(id, node)| {
-                let address = SocketAddr::new(node.rtsp.ip(), port.unwrap_or(node.rtsp.port()));
-                // Its other servers speak plainly.
-                let tls = port.is_none() && node.tls == Some(true);
-                Server { tls, ..Server::new(server_name(id), address, node.agent_check) }
+                let at = |port| Server::new(server_name(id), SocketAddr::new(node.rtsp.ip(), port), node.agent_check);
+                // Where RTSP is served elsewhere, its checks are all that HAProxy sends.
+                match (port, node.offers.rtsps.as_ref().filter(|_| self.rtsp_by_haproxy)) {
+                    (Some(port), _) if node.offers.players => verified(at(port)),
+                    (Some(port), _) => at(port),
+                    (None, Some(rtsps)) if is_fleets(node, &rtsps.fingerprint) => verified(at(rtsps.port)),
+                    (None, Some(rtsps)) => Server { tls: true, ..at(rtsps.port) },
+                    (None, None) => Server { tls: node.tls == Some(true), ..at(node.rtsp.port()) },
+                }
             });
             Servers::List(server.collect())
         };
@@ -79,8 +88,10 @@ impl Frontends {
             bind.map(|bind| Frontend { bind, servers: servers(role, Some(self.rtmp_port)) })
         };
         let agents = || {
-            let agent =
-                |(id, node): (&NodeId, &Node)| Some(Server::new(server_name(id), node.http()?, node.agent_check));
+            let agent = |(id, node): (&NodeId, &Node)| {
+                let server = Server::new(server_name(id), node.http()?, node.agent_check);
+                Some(if node.offers.agent.is_some() { verified(server) } else { server })
+            };
             Servers::List(fleet.nodes.iter().filter_map(agent).collect())
         };
         let readers = self.distribution.map(|bind| Frontend { bind, servers: servers(Role::Distribution, None) });
@@ -105,6 +116,18 @@ impl Frontends {
             ..Haproxy::new(&self.name)
         }
     }
+}
+
+fn is_fleets(node: &Node, fingerprint: &str) -> bool {
+    mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|fleets| fleets == fingerprint)
+}
+
+/// What [`TRUSTED`] holds; nothing while no server of these settings is verified. HAProxy reads it only when it is loaded, and only if one
+/// is.
+pub fn trusted(settings: &Haproxy, fleet: &Fleet) -> String {
+    let is_read = settings.live_servers().iter().any(|server| server.is_verified);
+    let all = fleet.nodes.values().filter(|_| is_read).map(|node| node.offers.pem.as_str());
+    all.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
 }
 
 /// Names everything in the file but which servers it has; and the certificate, which HAProxy read together with it.

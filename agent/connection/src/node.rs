@@ -1,12 +1,12 @@
-//! A connection to a node's server: plain, or through TLS where it speaks nothing else, with the client's address before all else where
+//! A connection to a node's server: plain, or through TLS, with the client's address before all else where
 //! it is to know that.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use mtxfleet_ai_client::Tls;
+use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_wire::Rtsps;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -16,20 +16,39 @@ use crate::Socket;
 /// A machine that is gone refuses nobody. Within a site it takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// HAProxy takes any certificate, too: a server is known by its address.
-static TLS: LazyLock<Option<Tls>> = LazyLock::new(|| Tls::of_this_machine().ok());
+/// The system of a server that is frozen takes connections.
+const GREETS: Duration = Duration::from_secs(2);
+
+/// How a node is spoken to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Way {
+    #[default]
+    Plain,
+    /// It speaks nothing but TLS, and the fleet does not say with which certificate: it is known by its address.
+    AnyCertificate,
+    /// At this port, in the place of its plain one.
+    Vouched(Rtsps),
+}
 
 /// # Errors
-/// When it cannot be reached in time.
-pub async fn open(node: SocketAddr, tls: bool, client: Option<SocketAddr>) -> io::Result<Socket> {
+/// When it cannot be reached in time, or is not who it is to be.
+pub async fn open(mut node: SocketAddr, way: &Way, client: Option<SocketAddr>) -> io::Result<Socket> {
+    let tls = match way {
+        Way::Plain => None,
+        Way::AnyCertificate => Some(Tls::of_this_machine()),
+        Way::Vouched(Rtsps { port, fingerprint }) => {
+            node.set_port(*port);
+            Some(Tls::new(&Trust::Certificate(fingerprint.clone()), "localhost"))
+        }
+    };
     let mut server = timeout(CONNECT, TcpStream::connect(node)).await??;
     // Packets are small, and readers want them now.
     server.set_nodelay(true)?;
     if let Some(client) = client {
         server.write_all(&proxy_header(client, node)).await?;
     }
-    match TLS.as_ref().filter(|_| tls) {
-        Some(tls) => Ok(Socket::Right(Box::new(tls.wrap(server).await?))),
+    match tls.transpose().map_err(io::Error::other)? {
+        Some(tls) => Ok(Socket::Right(Box::new(timeout(GREETS, tls.wrap(server)).await??))),
         None => Ok(Socket::Left(server)),
     }
 }

@@ -5,7 +5,7 @@
 //! |---|---|---|---|---|
 //! | orders | yes | | | |
 //! | reports | with a warning | yes | yes | |
-//! | recordings | with a warning | yes | yes | those that it may play |
+//! | recordings | with a warning | yes; in a strict fleet those that its login may watch | yes | those that it may play |
 //! | settings, sealed | | | yes | |
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,9 +17,9 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use mtxfleet_access::{Doorman, Question};
+use mtxfleet_access::{Doorman, Network, Question};
 use mtxfleet_platform::figures;
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{LOGIN_HEADER, QUERY_HEADER, StreamName};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
@@ -40,12 +40,15 @@ pub struct Keys {
     pub agents: Vec<String>,
     /// Who knows the users.
     pub doorman: Option<Arc<Doorman>>,
+    /// A worker's token opens recordings beside a login only. Then the load balancers, which tell where their clients are.
+    pub strict: Option<Vec<Network>>,
 }
 
 #[derive(Debug)]
 pub struct Auth {
     tokens: RwLock<Vec<(Holder, Token)>>,
     doorman: Option<Arc<Doorman>>,
+    strict: RwLock<Option<Vec<Network>>>,
     /// By address, while one is tried.
     tries: Mutex<HashMap<Option<IpAddr>, Arc<Semaphore>>>,
     counts: Mutex<BTreeMap<(Door, Holder, bool), u64>>,
@@ -131,6 +134,7 @@ impl Auth {
     pub(crate) fn new(keys: Keys) -> Self {
         Self {
             doorman: keys.doorman.clone(),
+            strict: RwLock::new(keys.strict.clone()),
             tokens: RwLock::new(tokens(keys)),
             tries: Mutex::default(),
             counts: Mutex::default(),
@@ -140,6 +144,7 @@ impl Auth {
 
     /// From now on these tokens are good, and no others. Who the users are stays with their doorman.
     pub fn replace_tokens(&self, keys: Keys) {
+        self.strict.write().unwrap_or_else(PoisonError::into_inner).clone_from(&keys.strict);
         *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens(keys);
     }
 
@@ -184,16 +189,15 @@ impl Auth {
         stream: &StreamName,
     ) -> Result<(), ApiError> {
         let doorman = self.doorman.as_ref().filter(|doorman| doorman.guards());
+        let question = || question(credential(headers, header::AUTHORIZATION.as_str()), from, stream);
         let holder = match (self.holder(headers), doorman) {
+            (Holder::Worker, Some(doorman)) => {
+                self.may_watch(doorman, headers, from, stream).await?;
+                Holder::Worker
+            }
             // Whoever comes from some networks needs none.
-            (Holder::Nobody, Some(doorman)) if doorman.allows_here(&question(headers, from, stream)).await => {
-                Holder::User
-            }
-            (Holder::Stranger, Some(doorman))
-                if self.is_user(doorman, &question(headers, from, stream), from).await =>
-            {
-                Holder::User
-            }
+            (Holder::Nobody, Some(doorman)) if doorman.allows_here(&question()).await => Holder::User,
+            (Holder::Stranger, Some(doorman)) if self.is_user(doorman, &question(), from).await => Holder::User,
             (holder, _) => holder,
         };
         let is_asked = doorman.is_some();
@@ -209,6 +213,44 @@ impl Auth {
         }
         self.open(Door::Recordings, holder)
             .map_err(|refused| if is_asked { refused.asking_for_login() } else { refused })
+    }
+
+    /// Of who has a worker's token.
+    async fn may_watch(
+        &self,
+        doorman: &Doorman,
+        headers: &HeaderMap,
+        from: Option<IpAddr>,
+        stream: &StreamName,
+    ) -> Result<(), ApiError> {
+        let Some(balancers) = self.strict.read().unwrap_or_else(PoisonError::into_inner).clone() else { return Ok(()) };
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let is_balancer = from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
+        let from = text("x-forwarded-for").filter(|_| is_balancer).and_then(|told| told.parse().ok()).or(from);
+        let mut asked =
+            Question { action: "read".to_owned(), ..question(credential(headers, LOGIN_HEADER), from, stream) };
+        let query = text(QUERY_HEADER).unwrap_or_default();
+        if let Some((_, token)) =
+            url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "token" || key == "jwt")
+        {
+            asked.token = token.into_owned();
+        }
+        asked.rest.insert("query".to_owned(), query.into());
+        // It waits to be asked for its login, which is no wrong one.
+        let is_first = text(LOGIN_HEADER) == Some("") && query.is_empty();
+        if if is_first { doorman.allows_here(&asked).await } else { self.is_user(doorman, &asked, from).await } {
+            return Ok(());
+        }
+        if !is_first {
+            self.count(Door::Recordings, Holder::Worker, false);
+        }
+        let why = "in this fleet it opens the recordings of streams that the worker's login may watch, and no others; a library of \
+                   an earlier release shows no login";
+        Err(ApiError::unauthorised(why).asking_for_workers_login())
+    }
+
+    fn count(&self, door: Door, holder: Holder, opens: bool) {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((door, holder, opens)).or_default() += 1;
     }
 
     async fn is_user(&self, doorman: &Doorman, question: &Question, from: Option<IpAddr>) -> bool {
@@ -234,7 +276,7 @@ impl Auth {
     }
 
     fn holder(&self, headers: &HeaderMap) -> Holder {
-        match credential(headers) {
+        match credential(headers, header::AUTHORIZATION.as_str()) {
             None => Holder::Nobody,
             Some((scheme, _)) if !scheme.eq_ignore_ascii_case("bearer") => Holder::Stranger,
             Some((_, sent)) => {
@@ -247,7 +289,7 @@ impl Auth {
 
     fn open(&self, door: Door, holder: Holder) -> Result<(), ApiError> {
         let opens = door.takes(holder);
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((door, holder, opens)).or_default() += 1;
+        self.count(door, holder, opens);
         if opens && door != Door::Orders && holder == Holder::Operator && !self.warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 "a worker has http.token, with which it could order drains; give workers http.worker_token instead"
@@ -289,20 +331,20 @@ fn tokens(keys: Keys) -> Vec<(Holder, Token)> {
 }
 
 /// Scheme and credential.
-fn credential(headers: &HeaderMap) -> Option<(&str, &str)> {
-    let (scheme, sent) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a str)> {
+    let (scheme, sent) = headers.get(name)?.to_str().ok()?.split_once(' ')?;
     Some((scheme, sent.trim()))
 }
 
 /// As MediaMTX asks for its own playback server.
-fn question(headers: &HeaderMap, from: Option<IpAddr>, stream: &StreamName) -> Question {
+fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> Question {
     let mut question = Question {
         ip: from.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
         action: "playback".to_owned(),
         path: stream.to_string(),
         ..Question::default()
     };
-    let Some((scheme, sent)) = credential(headers) else { return question };
+    let Some((scheme, sent)) = credential else { return question };
     if scheme.eq_ignore_ascii_case("basic") {
         let login = STANDARD.decode(sent).ok().and_then(|login| String::from_utf8(login).ok());
         if let Some((user, password)) = login.as_deref().and_then(|login| login.split_once(':')) {

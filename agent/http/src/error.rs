@@ -25,6 +25,8 @@ pub(super) struct ApiError {
     beside: Option<(String, Map<String, Value>)>,
     /// A user's name and password do, too.
     asks_login: bool,
+    /// A worker is to show its login beside its token.
+    asks_worker: bool,
     /// The same may be answered in a moment.
     passes: bool,
 }
@@ -61,7 +63,7 @@ pub(super) struct NotReady {
 impl ApiError {
     pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
         let passes = status == StatusCode::SERVICE_UNAVAILABLE;
-        Self { status, text: text.into(), beside: None, asks_login: false, passes }
+        Self { status, text: text.into(), beside: None, asks_login: false, asks_worker: false, passes }
     }
 
     pub(super) fn forbidden(text: &str) -> Self {
@@ -75,6 +77,10 @@ impl ApiError {
     /// Browsers ask their users for one.
     pub(super) fn asking_for_login(self) -> Self {
         Self { asks_login: true, ..self }
+    }
+
+    pub(super) fn asking_for_workers_login(self) -> Self {
+        Self { asks_worker: true, ..self }
     }
 
     pub(super) fn unavailable(text: &str) -> Self {
@@ -124,6 +130,9 @@ impl IntoResponse for ApiError {
             if self.asks_login {
                 headers.append(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"mtxfleet\""));
             }
+        }
+        if self.asks_worker {
+            headers.insert(mtxfleet_wire::LOGIN_HEADER, HeaderValue::from_static("wanted"));
         }
         if self.passes {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

@@ -54,7 +54,7 @@ fn oldest_first(seen: &Snapshot) -> Vec<String> {
     let alive = others.filter(|member| member.liveness == Liveness::Alive);
     let mut agents: Vec<_> = alive.filter_map(|member| member.facts.as_ref()).collect();
     agents.sort_by_key(|facts| facts.started);
-    agents.into_iter().map(|facts| facts.http.clone()).collect()
+    agents.into_iter().map(mtxfleet_wire::NodeFacts::agent_url).collect()
 }
 
 /// What the status page shows of the last day, as the oldest of the others has it.

@@ -75,6 +75,8 @@ use crate::workers::WorkerRecords;
 #[derive(Debug, Clone)]
 pub struct HttpSettings {
     pub listen: SocketAddr,
+    /// Shown there to the fleet's other machines, which begin with TLS.
+    pub identity: mtxfleet_tls::Identity,
     /// The same through TLS, for people.
     pub tls: Option<(SocketAddr, CertificateFiles)>,
     pub keys: Keys,
@@ -245,8 +247,9 @@ impl HttpServer {
         let auth = Arc::new(auth::Auth::new(settings.keys));
         metrics.register_collector(auth.collector());
         let room = room::Room::new(limits.answers);
+        let client = settings.playback.colleague.client().build().map_err(std::io::Error::other)?;
         let recordings = recordings::Recordings::new(settings.playback, room.clone());
-        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth));
+        let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client);
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().keep(snapshot.clone()))];
         let router = routes::router(routes::App {
@@ -264,10 +267,17 @@ impl HttpServer {
             settings: settings.settings,
         });
         if let Some((listener, acceptor)) = tls {
-            let run = serve::run(listener, Some(acceptor), router.clone(), Arc::clone(&counts), limits);
+            let run = serve::run(
+                listener,
+                serve::Tls { acceptor, is_required: true },
+                router.clone(),
+                Arc::clone(&counts),
+                limits,
+            );
             tasks.push(tokio::spawn(run));
         }
-        tasks.push(tokio::spawn(serve::run(listener, None, router, counts, limits)));
+        let tls = serve::Tls { acceptor: settings.identity.server().into(), is_required: false };
+        tasks.push(tokio::spawn(serve::run(listener, tls, router, counts, limits)));
         Ok(Self { address, tls_address, auth, workers, days, tasks })
     }
 

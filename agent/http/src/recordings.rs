@@ -31,7 +31,7 @@ use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::{Credentials, rfc3339};
 use mtxfleet_node::inventory::path_name;
 use mtxfleet_platform::clock::Clock;
-use mtxfleet_platform::colleague::{Colleague, direct};
+use mtxfleet_platform::colleague::Colleague;
 use mtxfleet_wire::{
     NodeClock, NodeId, RecordedSpan, RecordingsView, StreamName, UnansweredNode, UnixMillis, with_causes,
 };
@@ -107,7 +107,7 @@ struct Entry {
 impl Recordings {
     pub(super) fn new(settings: PlaybackSettings, room: Room) -> Self {
         // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
-        let http = direct().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
+        let http = settings.colleague.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
         let free = Arc::new(Semaphore::new(AT_A_TIME));
         Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), room }
     }

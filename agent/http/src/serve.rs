@@ -72,14 +72,18 @@ pub(super) struct Counts {
     refused: AtomicU64,
 }
 
-/// With an `acceptor` clients come through TLS.
-pub(super) async fn run(
-    listener: TcpListener,
-    acceptor: Option<TlsAcceptor>,
-    router: Router,
-    counts: Arc<Counts>,
-    limits: Limits,
-) {
+/// How clients of one listener come.
+#[derive(Clone)]
+pub(super) struct Tls {
+    pub acceptor: TlsAcceptor,
+    /// Else it is for those who begin with it.
+    pub is_required: bool,
+}
+
+/// What TLS begins with (RFC 8446, section 5.1), and no request.
+const HANDSHAKE: u8 = 22;
+
+pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
     let places = Places::new(limits.connections);
     // Ends all connections when this task is aborted.
     let mut connections = JoinSet::new();
@@ -92,11 +96,11 @@ pub(super) async fn run(
                     Some(place) => {
                         let _ = stream.set_nodelay(true);
                         let client = (Remote(from.ip()), place);
-                        connections.spawn(serve(stream, client, acceptor.clone(), router.clone(), limits));
+                        connections.spawn(serve(stream, client, tls.clone(), router.clone(), limits));
                     }
                     None => {
                         counts.refused.fetch_add(1, Ordering::Relaxed);
-                        if acceptor.is_none() {
+                        if !tls.is_required {
                             let _ = stream.try_write(&TOO_MANY);
                         }
                     }
@@ -115,20 +119,13 @@ pub(super) async fn run(
     }
 }
 
-async fn serve(
-    stream: TcpStream,
-    (remote, _place): (Remote, Place),
-    acceptor: Option<TlsAcceptor>,
-    router: Router,
-    limits: Limits,
-) {
-    match acceptor {
-        Some(acceptor) => {
-            if let Ok(Ok(stream)) = timeout(limits.head_within, acceptor.accept(stream)).await {
-                connection(stream, remote, router, limits).await;
-            }
-        }
-        None => connection(stream, remote, router, limits).await,
+async fn serve(stream: TcpStream, (remote, _place): (Remote, Place), tls: Tls, router: Router, limits: Limits) {
+    let mut first = [0];
+    let Ok(Ok(1)) = timeout(limits.head_within, stream.peek(&mut first)).await else { return };
+    if first != [HANDSHAKE] && !tls.is_required {
+        connection(stream, remote, router, limits).await;
+    } else if let Ok(Ok(stream)) = timeout(limits.head_within, tls.acceptor.accept(stream)).await {
+        connection(stream, remote, router, limits).await;
     }
 }
 

@@ -82,14 +82,14 @@ fn no_playback() -> PlaybackSettings {
         folder: None,
         archive: None,
         credentials,
-        colleague: Colleague { token: "agent".to_owned(), before: Some("worker".to_owned()) },
+        colleague: Colleague { token: "agent".to_owned(), before: Some("worker".to_owned()), certificates: Vec::new() },
         fetched: Arc::default(),
     }
 }
 
 fn keys() -> Keys {
     let one = |token: &str| vec![token.to_owned()];
-    Keys { operators: one("secret"), workers: one("worker"), agents: one("agent"), doorman: None }
+    Keys { operators: one("secret"), workers: one("worker"), agents: one("agent"), ..Keys::default() }
 }
 
 fn tokens() -> HttpSettings {
@@ -97,13 +97,24 @@ fn tokens() -> HttpSettings {
     let listen = ([127, 0, 0, 1], 0).into();
     let record = PathBuf::from("/nowhere");
     let settings = desk();
-    HttpSettings { listen, tls: None, keys: keys(), playback: no_playback(), workers: None, record, reloads, settings }
+    let identity = mtxfleet_tls::Identity::of(&[1; 32]);
+    HttpSettings {
+        listen,
+        identity,
+        tls: None,
+        keys: keys(),
+        playback: no_playback(),
+        workers: None,
+        record,
+        reloads,
+        settings,
+    }
 }
 
 /// Who lets in whom these lines of `[access]` name.
 fn doorman(access: &str) -> Arc<mtxfleet_access::Doorman> {
     install_crypto();
-    let read = |root: &section::Section<'_>| mtxfleet_access::settings::access(&root.table("access"));
+    let read = |root: &section::Section<'_>| mtxfleet_access::settings::access(&root.table("access"), false);
     let access = section::read(access, "agent.toml", read).expect("good");
     Arc::new(mtxfleet_access::Doorman::new(access.as_ref(), Vec::new()).expect("made"))
 }
@@ -111,7 +122,8 @@ fn doorman(access: &str) -> Arc<mtxfleet_access::Doorman> {
 /// What a router answers by, without a server.
 fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequest>) -> routes::App {
     let auth = Arc::new(auth::Auth::new(keys()));
-    let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth));
+    install_crypto();
+    let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
     let room = Room::new(Limits::default().answers);
     routes::App {
         snapshot,

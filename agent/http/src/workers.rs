@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use mtxfleet_platform::clock::Clock;
-use mtxfleet_platform::colleague::direct;
 use mtxfleet_registry::RecordsInRedis;
 use mtxfleet_wire::{BalancerRecord, Liveness, UnixMillis, WorkerRecord, WorkersView, worker_field};
 use tokio::sync::watch;
@@ -104,9 +103,12 @@ impl Spoken {
 
 impl WorkerRecords {
     #[must_use]
-    pub fn new(redis: Option<RecordsInRedis>, fleet: watch::Receiver<Arc<Snapshot>>, auth: Arc<Auth>) -> Self {
-        // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
-        let http = direct().build().unwrap_or_default();
+    pub fn new(
+        redis: Option<RecordsInRedis>,
+        fleet: watch::Receiver<Arc<Snapshot>>,
+        auth: Arc<Auth>,
+        http: reqwest::Client,
+    ) -> Self {
         let (told, balancers, last, spoken) = Default::default();
         Self(Arc::new(Sources { redis, told, balancers, fleet, auth, http, last, spoken }))
     }
@@ -178,7 +180,7 @@ impl Sources {
         let others = now.fleet.members.iter().filter(|member| member.node != now.node.node);
         let others = others.filter(|member| member.liveness != Liveness::Dead);
         let agents: Vec<Option<String>> =
-            others.map(|member| member.facts.as_ref().map(|facts| facts.http.clone())).collect();
+            others.map(|member| member.facts.as_ref().map(mtxfleet_wire::NodeFacts::agent_url)).collect();
         let in_redis = async {
             match &self.redis {
                 Some(redis) => redis.read().await,
@@ -252,7 +254,7 @@ mod tests {
         let node = NodeId::new("d1").expect("id");
         let (_, fleet) = watch::channel(Arc::new(Snapshot::starting("test", &node, UnixMillis(1))));
         let keys = Keys { workers: vec!["worker".to_owned()], ..Keys::default() };
-        WorkerRecords::new(redis, fleet, Arc::new(Auth::new(keys)))
+        WorkerRecords::new(redis, fleet, Arc::new(Auth::new(keys)), reqwest::Client::new())
     }
 
     fn record(number: usize, updated: u64) -> WorkerRecord {

@@ -249,7 +249,8 @@ impl Looking {
 
     async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
         // What it does not say is no illness.
-        let Openness { open, lacks_fleet, tls_only_at } = openness::read(&mut self.client).await.unwrap_or_default();
+        let Openness { open, lacks_fleet, tls_only_at, rtsps, players_by_tls } =
+            openness::read(&mut self.client).await.unwrap_or_default();
         let (file, configured) = match listing::own_file(&mut self.client).await {
             Err(ServerProblem::Odd(_)) => Default::default(),
             read => read?,
@@ -257,7 +258,7 @@ impl Looking {
         // London has UTC in winter: a server that was started then is known by a camera that came in summer, also when that has gone.
         let was_local = self.own_file.has_local_time;
         let has_local_time = was_local || file.has_local_time || paths.iter().any(|path| path.has_local_time);
-        let file = OwnFile { open, lacks_fleet, tls_only_at, has_local_time, ..file };
+        let file = OwnFile { open, lacks_fleet, tls_only_at, rtsps, players_by_tls, has_local_time, ..file };
         // Whoever shares it need not compare.
         if *self.own_file != file {
             self.own_file = Arc::new(file);

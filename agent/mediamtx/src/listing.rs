@@ -126,7 +126,9 @@ pub(super) async fn own_file(client: &mut Client) -> Result<(OwnFile, usize), Se
     let has_passwords_in_paths = paths.iter().any(RawOwnPath::has_passwords);
     let has_local_time = is_local(&started);
     let (takes, recorded) = (takes(&paths), recorded(&paths));
-    let own = OwnFile::default();
+    let asks = paths.iter().find(|path| is_of_any_name(&path.name) && !path.source_fingerprint.is_empty());
+    let own =
+        OwnFile { trusts: asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default(), ..OwnFile::default() };
     let file = OwnFile { version, on_demand, has_passwords_in_paths, takes, recorded, has_local_time, ..own };
     Ok((file, paths.len()))
 }
@@ -339,6 +341,8 @@ struct RawOwnPath {
     #[serde(default)]
     run_on_demand: String,
     source: Option<String>,
+    #[serde(default)]
+    source_fingerprint: String,
     record: Option<bool>,
     #[serde(default)]
     record_path: String,

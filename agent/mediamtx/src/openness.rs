@@ -2,9 +2,11 @@
 
 use mtxfleet_node::server::sample::{Open, ServerProblem};
 use mtxfleet_settings::FLEET_USER;
+use mtxfleet_wire::{Rtsps, pem_of};
 use serde::Deserialize;
 
 use super::client::{Answer, Client};
+use super::settings::FLEET_PEM;
 
 /// The keys that matter, as of v1.20.1.
 #[derive(Debug, Deserialize)]
@@ -20,6 +22,14 @@ struct Global {
     rtsp_encryption: String,
     #[serde(default)]
     rtsps_address: String,
+    #[serde(default)]
+    rtsp_server_cert: String,
+    #[serde(default)]
+    hls_server_cert: String,
+    #[serde(default)]
+    webrtc_server_cert: String,
+    #[serde(default)]
+    rtmp_server_cert: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -37,26 +47,46 @@ struct Permission {
 }
 
 /// What is not known is `None`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Openness {
     pub(super) open: Option<Open>,
     /// It lists its users, and the fleet's own is none of them.
     pub(super) lacks_fleet: bool,
     /// Its port for RTSP through TLS, where it serves no other.
     pub(super) tls_only_at: Option<u16>,
+    pub(super) rtsps: Option<Rtsps>,
+    pub(super) players_by_tls: bool,
 }
 
 pub(super) async fn read(client: &mut Client) -> Result<Openness, ServerProblem> {
     let Answer::Body(body) = client.get("/v3/config/global/get").await? else { return Ok(Openness::default()) };
     let Ok(global) = serde_json::from_slice::<Global>(body) else { return Ok(Openness::default()) };
     let open = Open { publish: global.lets_anybody("publish"), watch: global.lets_anybody("read") };
-    Ok(Openness { open: Some(open), lacks_fleet: global.lacks_fleet(), tls_only_at: global.tls_only_at() })
+    let for_players = [&global.hls_server_cert, &global.webrtc_server_cert, &global.rtmp_server_cert];
+    Ok(Openness {
+        open: Some(open),
+        lacks_fleet: global.lacks_fleet(),
+        tls_only_at: global.tls_only_at(),
+        rtsps: global.rtsps().await,
+        players_by_tls: for_players.iter().any(|file| file.rsplit('/').next() == Some(FLEET_PEM)),
+    })
 }
 
 impl Global {
-    fn tls_only_at(&self) -> Option<u16> {
+    fn tls_port(&self) -> Option<u16> {
         let port = self.rtsps_address.rsplit_once(':')?.1.parse().ok()?;
-        (self.rtsp_encryption == "strict").then_some(port)
+        ["optional", "strict"].contains(&self.rtsp_encryption.as_str()).then_some(port)
+    }
+
+    fn tls_only_at(&self) -> Option<u16> {
+        self.tls_port().filter(|_| self.rtsp_encryption == "strict")
+    }
+
+    /// By its file, which it follows: a handshake would stand in its log each time.
+    async fn rtsps(&self) -> Option<Rtsps> {
+        let port = self.tls_port()?;
+        let pem = pem_of(tokio::fs::read(&self.rtsp_server_cert).await.ok()?);
+        Some(Rtsps { port, fingerprint: mtxfleet_tls::fingerprints(&pem).next()? })
     }
 
     /// Beside a login server, or tokens, its users count for nothing.

@@ -14,8 +14,8 @@ use mtxfleet_settings::section::Section;
 use mtxfleet_wire::{Bitrate, NodeId};
 use url::Url;
 
-pub use self::file::ServerFile;
 use self::file::server_file;
+pub use self::file::{FLEET_PEM, ServerFile};
 use super::{MediaMtx, MediaMtxSettings, SettingsError, Warmer, WarmerSettings};
 
 /// Streams that this node opens for draining neighbours, at most.

@@ -23,6 +23,8 @@ use crate::inventory::Camera;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
+    /// Gossip: how this node is reached through TLS has changed.
+    PublishFacts(Box<mtxfleet_wire::NodeFacts>),
     /// Gossip: what changes every second.
     PublishLoad(LoadReport),
     /// Gossip: all streams of this node, given whenever one of them changed.
@@ -140,6 +142,10 @@ pub struct StreamOwner {
     pub rtsp: String,
     /// That speaks through TLS only.
     pub tls: bool,
+    /// Where the fleet reads from it instead.
+    pub rtsps: Option<mtxfleet_wire::Rtsps>,
+    /// This node's MediaMTX trusts the certificate there.
+    pub is_trusted: bool,
     /// The node is dead. It may be that only its agent is.
     pub dead: bool,
 }

@@ -302,7 +302,7 @@ impl Node {
         };
         let facts = self.fleet.others().find(concerns).and_then(|member| member.peer.facts.as_ref());
         self.out.extend(facts.map(|facts| {
-            let (http, knows_agents) = (facts.http.clone(), facts.knows_agents);
+            let (http, knows_agents) = (facts.agent_url(), facts.knows_agents);
             Effect::ForwardReport { http, knows_agents, report }
         }));
     }

@@ -49,6 +49,7 @@ pub struct Publishing {
 /// What was said last, so that only changes are said.
 #[derive(Debug, Default)]
 struct Said {
+    tls: mtxfleet_wire::NodeTls,
     load_at: Option<Mono>,
     standing: Option<(NodeState, bool, Option<String>)>,
     /// Who came or went since then is said at this time, whatever else happens.
@@ -66,6 +67,8 @@ struct Said {
     owners: Option<Vec<(StreamName, StreamOwner)>>,
     /// The version of the fleet that these are of.
     owners_at: Option<u64>,
+    /// And the certificate that MediaMTX trusted then.
+    trusts: String,
     warm: Option<Vec<StreamName>>,
     let_go: Option<Vec<StreamName>>,
     let_go_at: Option<Mono>,
@@ -141,6 +144,11 @@ impl Publishing {
     /// By gossip.
     fn tell_members(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
         let me = &view.fleet.me().peer;
+        // First: who hears of a stream is not to read it in clear for a moment.
+        if let Some(facts) = me.facts.as_ref().filter(|facts| facts.tls != self.said.tls) {
+            self.said.tls.clone_from(&facts.tls);
+            out.push(Effect::PublishFacts(Box::new(facts.clone())));
+        }
         if is_news(&mut self.said.drain, &me.drain) {
             out.push(Effect::PublishDrain(me.drain.clone()));
         }
@@ -194,10 +202,11 @@ impl Publishing {
 
     fn tell_resolver(&mut self, view: View<'_>, out: &mut Outbox) {
         // Only gossip tells who owns what, and most events bring none.
-        let version = view.fleet.version();
-        if self.said.owners_at.replace(version) == Some(version) {
+        let (version, trusts) = (view.fleet.version(), &view.server.own_file.trusts);
+        if self.said.owners_at.replace(version) == Some(version) && self.said.trusts == *trusts {
             return;
         }
+        self.said.trusts.clone_from(trusts);
         let speaks_tls = |node: &NodeId| {
             let load = view.fleet.get(node).and_then(|member| member.peer.load.as_ref());
             load.is_some_and(|load| load.rtsp_tls)
@@ -205,7 +214,9 @@ impl Publishing {
         let owners = view.fleet.last_owners().into_iter();
         let is_dead = |node: &NodeId| view.fleet.get(node).is_some_and(|member| member.liveness == Liveness::Dead);
         let owners = owners.map(|(stream, (node, rtsp))| {
-            (stream, StreamOwner { tls: speaks_tls(&node), dead: is_dead(&node), node, rtsp })
+            let rtsps = view.fleet.get(&node).and_then(|member| member.peer.facts.as_ref()?.tls.rtsps.clone());
+            let is_trusted = rtsps.as_ref().is_some_and(|rtsps| rtsps.fingerprint == *trusts);
+            (stream, StreamOwner { tls: speaks_tls(&node), rtsps, is_trusted, dead: is_dead(&node), node, rtsp })
         });
         let owners = owners.collect();
         if is_news(&mut self.said.owners, &owners) {

@@ -6,6 +6,7 @@ pub mod claims;
 mod own_file;
 mod players;
 pub mod readers;
+mod refused;
 pub mod sample;
 mod streams;
 pub mod traffic;
@@ -41,7 +42,8 @@ pub struct Server {
     pub machine: MachineSample,
     /// What does not go with a fleet in its configuration.
     pub notes: Vec<String>,
-    own_file: Arc<OwnFile>,
+    pub own_file: Arc<OwnFile>,
+    pub refused: refused::Refused,
     /// When each was first seen.
     sessions: BTreeMap<String, Mono>,
     claims: Claims,
@@ -78,6 +80,9 @@ impl Server {
             Err(problem) => return self.fell_ill(now, problem),
         };
         self.traffic.look(&sample);
+        if settings.facts.role == Role::Ingestion {
+            self.refused.look(&sample);
+        }
         sample.sessions.retain(|session| self.traffic.plays(session, sample.at));
         self.readers = Readers::of(&sample, settings.anonymous_rtsp, |path| self.traffic.bitrate(path));
         let mut streams = streams::reports(settings.facts.role, &sample, &self.readers, &self.traffic);

@@ -63,7 +63,7 @@ impl Settings {
     /// The same for a node that ran with `before`: who it is, and what it stood for when it started, stays.
     #[must_use]
     pub fn after(self, before: &Self) -> Self {
-        let (id, facts) = (before.id.clone(), before.facts.clone());
+        let (id, facts) = (before.id.clone(), NodeFacts { tls: self.facts.tls.clone(), ..before.facts.clone() });
         Self { id, facts, leadership: before.leadership, orchestrator: None, ..self }
     }
 }

@@ -8,9 +8,16 @@ pub struct Colleague {
     pub token: String,
     /// For agents of a release before ([`mtxfleet_wire::NodeFacts::knows_agents`]), which want a worker's or an operator's.
     pub before: Option<String>,
+    /// Fingerprints of what the fleet's agents show through TLS.
+    pub certificates: Vec<String>,
 }
 
 impl Colleague {
+    /// For [`mtxfleet_wire::NodeFacts::agent_url`].
+    pub fn client(&self) -> reqwest::ClientBuilder {
+        direct_to(self.certificates.clone())
+    }
+
     /// `knows_agents` is what the other says of itself.
     pub fn sign(&self, request: reqwest::RequestBuilder, knows_agents: bool) -> reqwest::RequestBuilder {
         match &self.before {
@@ -31,4 +38,9 @@ impl std::fmt::Debug for Colleague {
 /// credential.
 pub fn direct() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().pool_idle_timeout(mtxfleet_wire::KEPT_FOR)
+}
+
+/// The same for agents that may show one of these certificates.
+pub fn direct_to(fingerprints: Vec<String>) -> reqwest::ClientBuilder {
+    direct().tls_backend_preconfigured(mtxfleet_tls::trusting(mtxfleet_tls::Trusted::Also(fingerprints)))
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mtxfleet_connection::node::Way;
 use mtxfleet_connection::{Call, Logins, Socket, Successor};
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::{Semaphore, watch};
@@ -20,8 +21,7 @@ use crate::{choice, greeting, held};
 pub struct Node {
     pub id: NodeId,
     pub rtsp: SocketAddr,
-    /// It speaks nothing else.
-    pub tls: bool,
+    pub way: Way,
     /// Its share of new cameras, above 0.
     pub weight: f64,
     /// It takes new cameras.

@@ -38,7 +38,7 @@ pub(crate) struct Connection {
 }
 
 pub(crate) async fn connect(node: &Node, client: SocketAddr, send_proxy: bool) -> io::Result<Connection> {
-    let socket = mtxfleet_connection::node::open(node.rtsp, node.tls, send_proxy.then_some(client)).await?;
+    let socket = mtxfleet_connection::node::open(node.rtsp, &node.way, send_proxy.then_some(client)).await?;
     Ok(Connection { socket, read: BytesMut::new(), session: None })
 }
 

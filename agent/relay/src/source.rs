@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{Credentials, Follow, Owner, StreamConfig};
+use mtxfleet_ai_client::{Credentials, Entrance, Follow, Owner, StreamConfig};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -33,6 +33,8 @@ pub struct SourceConfig {
     pub node: NodeId,
     /// For the owners' servers.
     pub credentials: Option<Credentials>,
+    /// How they are reached (as they are named).
+    pub entrance: Option<Arc<dyn Entrance>>,
     /// Connections, each of one stream, at a time.
     pub max_streams: usize,
 }
@@ -59,13 +61,14 @@ impl Source {
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
         let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
         let places = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
-        let SourceConfig { node, credentials, max_streams } = config;
+        let SourceConfig { node, credentials, entrance, max_streams } = config;
         let upstream = move |stream: &StreamName| {
             let follow = Follow { owner: find(stream)?, node: node.clone() };
             Some(StreamConfig {
                 open_timeout: OPEN_WITHIN,
                 leg_timeout: LEG_TIMEOUT,
                 give_up_after: Some(GIVE_UP_AFTER),
+                entrance: entrance.clone(),
                 ..StreamConfig::following(stream.as_str(), follow, credentials.clone())
             })
         };

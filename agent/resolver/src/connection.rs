@@ -18,6 +18,8 @@ use super::Shared;
 use super::counters::Counter;
 use super::owners::{Found, Owners};
 use super::presence::{self, Presence};
+use super::relaying::can_be_relayed;
+use super::vouched::Vouched;
 
 /// Bound on writing an answer of a few hundred bytes.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -159,18 +161,29 @@ impl Connection {
             }
             Found::At(owner) => {
                 shared.counters.sent.store(true, Ordering::Relaxed);
-                let is_tls = owner.tls || presence == Presence::HasThroughTls;
-                if let Some(source) = shared.source.as_ref().filter(|_| !is_tls) {
+                let (vouched, is_tls) = (Vouched::of(&owner), owner.tls || presence == Presence::HasThroughTls);
+                if let Some(source) = shared.source.as_ref().filter(|_| vouched.is_some() || !is_tls) {
                     if let Some(place) = source.place() {
                         shared.counters.relayed.add();
                         return Err(End::Relayed(place));
                     }
                     shared.counters.relay_full.add();
                 }
+                let server = match vouched {
+                    Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
+                    // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
+                    // TLS is turned on node by node, the agent speaks TLS in its place.
+                    Some(vouched) => match vouched.door().await {
+                        Ok(door) => format!("rtsp://{door}"),
+                        Err(error) => {
+                            tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);
+                            return self.write(request.cseq, "502 Bad Gateway", "").await;
+                        }
+                    },
+                    None => format!("{}://{}", if is_tls { "rtsps" } else { "rtsp" }, owner.rtsp),
+                };
                 shared.counters.redirects.add();
-                let scheme = if is_tls { "rtsps" } else { "rtsp" };
-                let location =
-                    format!("Location: {scheme}://{}/{stream}?pull={}\r\n", owner.rtsp, shared.settings.node);
+                let location = format!("Location: {server}/{stream}?pull={}\r\n", shared.settings.node);
                 self.write(request.cseq, "302 Found", &location).await
             }
             Found::Own => {
@@ -229,7 +242,7 @@ impl Shared {
     /// What is relayed follows its owner by itself.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
-            Found::At(owner) if self.source.is_some() && !owner.tls && !owner.dead => Presence::Has,
+            Found::At(owner) if self.source.is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
             Found::At(owner) => presence::ask(owner, stream, &self.settings.node, &self.settings.login).await,
             Found::Own | Found::Nowhere => Presence::Lacks,
         }

@@ -21,6 +21,7 @@ mod owners;
 mod presence;
 mod relaying;
 pub mod settings;
+mod vouched;
 
 use std::io;
 use std::net::SocketAddr;

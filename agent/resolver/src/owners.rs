@@ -31,6 +31,11 @@ impl From<Vec<(StreamName, StreamOwner)>> for Owners {
 }
 
 impl Owners {
+    /// The one whose server is at this `host:port`.
+    pub(super) fn at(&self, rtsp: &str) -> Option<StreamOwner> {
+        self.0.values().find(|owner| owner.rtsp == rtsp).cloned()
+    }
+
     pub(super) fn find(&self, stream: &StreamName, node: &NodeId, own_rtsp: &str, resolver: SocketAddr) -> Found {
         match self.0.get(stream) {
             None => Found::Nowhere,
@@ -117,7 +122,14 @@ mod tests {
     }
 
     fn owner(rtsp: &str, node: &str) -> StreamOwner {
-        StreamOwner { node: NodeId::new(node).unwrap(), rtsp: rtsp.to_owned(), tls: false, dead: false }
+        StreamOwner {
+            node: NodeId::new(node).unwrap(),
+            rtsp: rtsp.to_owned(),
+            tls: false,
+            rtsps: None,
+            is_trusted: false,
+            dead: false,
+        }
     }
 
     fn find(rtsp: &str, node: &str) -> Found {

@@ -14,6 +14,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, 
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::vouched::Vouched;
+
 /// Servers say at once that they do not have a stream.
 const ANSWER: Duration = Duration::from_secs(1);
 
@@ -44,8 +46,13 @@ pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId,
         "DESCRIBE rtsp://{rtsp}/{stream}?pull={node} RTSP/1.0\r\nCSeq: 2\r\nAccept: application/sdp\r\nAuthorization: {}\r\n\r\n",
         login.basic()
     );
+    let vouched = Vouched::of(owner);
+    let rtsp = vouched.as_ref().map_or(rtsp, |vouched| &vouched.address);
     // MediaMTX would not get through either: until its death is known, a dead owner is one that has lost the stream.
     let Ok(Ok(server)) = timeout(ANSWER, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
+    if let Some(vouched) = &vouched {
+        return ask_through_tls(server, rtsp, &question, vouched.tls().ok().as_ref()).await;
+    }
     if owner.tls {
         return ask_through_tls(server, rtsp, &question, TRUSTED.as_ref()).await;
     }

@@ -1,14 +1,18 @@
 //! Streams served to MediaMTX here, instead of an address to pull them from: each is read from its owner, and followed.
 
+use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use mtxfleet_ai_client::Owner;
+use futures::future::BoxFuture;
+use mtxfleet_ai_client::{Credentials, Entrance, Owner, Pass};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_relay::{Source, SourceConfig};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::sync::watch;
 
 use super::owners::{Found, Owners};
+use super::vouched::Vouched;
 use super::{RelaySettings, ResolverSettings};
 
 /// `known` are the owners as the resolver knows them; this node itself is never read from.
@@ -20,6 +24,7 @@ pub(super) fn source(
 ) -> Source {
     let node = settings.node.clone();
     let own = Own { node: node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
+    let entrance = Arc::new(ToOwners { known: known.clone(), login: relay.credentials.clone() });
     let find = move |stream: &StreamName| {
         let mut known = known.clone();
         let first = own.find(&mut known, stream)?;
@@ -28,8 +33,39 @@ pub(super) fn source(
         tokio::spawn(follow(tell, known, own, stream));
         Some(owner)
     };
-    let config = SourceConfig { node, credentials: Some(relay.credentials), max_streams: relay.max_streams };
+    let config = SourceConfig {
+        node,
+        credentials: Some(relay.credentials),
+        entrance: Some(entrance),
+        max_streams: relay.max_streams,
+    };
     Source::new(config, Box::new(find))
+}
+
+/// To one that speaks TLS only, with a certificate that nobody vouches for, MediaMTX is sent.
+pub(super) const fn can_be_relayed(owner: &StreamOwner) -> bool {
+    !owner.tls || owner.rtsps.is_some()
+}
+
+/// Leads each leg through TLS where its owner offers that.
+#[derive(Debug)]
+struct ToOwners {
+    known: watch::Receiver<Owners>,
+    login: Credentials,
+}
+
+impl Entrance for ToOwners {
+    fn pass<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
+        Box::pin(async move {
+            let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
+            let owner = owner.ok_or_else(|| io::Error::other("it owns no stream any more"))?;
+            let rtsp = match Vouched::of(&owner) {
+                Some(vouched) => vouched.door().await?.to_string(),
+                None => owner.rtsp,
+            };
+            Ok(Pass { rtsp, is_door: owner.rtsps.is_some(), login: Some(self.login.clone()), query: String::new() })
+        })
+    }
 }
 
 /// Whom a stream must not be read from.
@@ -43,8 +79,7 @@ struct Own {
 impl Own {
     fn find(&self, known: &mut watch::Receiver<Owners>, stream: &StreamName) -> Option<Owner> {
         match known.borrow_and_update().find(stream, &self.node, &self.rtsp, self.resolver) {
-            Found::At(StreamOwner { node, rtsp, tls: false, .. }) => Some(Owner { node, rtsp }),
-            // To one that speaks TLS only MediaMTX is sent, when it asks again.
+            Found::At(owner) if can_be_relayed(&owner) => Some(Owner { node: owner.node, rtsp: owner.rtsp }),
             Found::At(_) | Found::Own | Found::Nowhere => None,
         }
     }

@@ -16,7 +16,10 @@ fn node(name: &str) -> NodeId {
 
 fn owner(stream: &str, node_name: &str, rtsp: &str) -> (StreamName, StreamOwner) {
     let (node, rtsp) = (node(node_name), rtsp.to_owned());
-    (StreamName::new(stream).unwrap(), StreamOwner { node, rtsp, tls: false, dead: false })
+    (
+        StreamName::new(stream).unwrap(),
+        StreamOwner { node, rtsp, tls: false, rtsps: None, is_trusted: false, dead: false },
+    )
 }
 
 /// The same, as its agent tells of a server that speaks TLS only.

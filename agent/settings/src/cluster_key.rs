@@ -17,6 +17,10 @@ const SETTINGS_LABEL: &[u8] = b"mtxfleet settings v1";
 
 const SETTINGS_TAG_LABEL: &[u8] = b"mtxfleet settings tag v1";
 
+const AGENT_TLS_LABEL: &[u8] = b"mtxfleet agent certificate v1";
+
+const SERVER_TLS_LABEL: &[u8] = b"mtxfleet server certificate v1";
+
 const INVENTORY_LABEL: &[u8] = b"mtxfleet camera inventory v1";
 
 /// 32 bytes, written as 64 hexadecimal digits. `Debug` shows none of them.
@@ -66,6 +70,18 @@ impl ClusterKey {
     #[must_use]
     pub fn inventory_hash(&self, what: &[u8]) -> String {
         self.derived::<8>(&[INVENTORY_LABEL, what])
+    }
+
+    /// Of the certificate that agents show through TLS.
+    #[must_use]
+    pub fn agent_seed(&self) -> [u8; 32] {
+        self.mac(&[AGENT_TLS_LABEL])
+    }
+
+    /// Of MediaMTX's. It is open to the world, and whoever breaks into it is not to pass for an agent.
+    #[must_use]
+    pub fn server_seed(&self) -> [u8; 32] {
+        self.mac(&[SERVER_TLS_LABEL])
     }
 
     /// With which the fleet's settings go from agent to agent.

@@ -24,6 +24,9 @@ pub struct Adopt {
 impl Adopt {
     pub async fn run(self) -> anyhow::Result<()> {
         let shown = self.config.display().to_string();
+        // The token's file may be root's.
+        let api = Api::new(&self.access)?;
+        super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let text = std::fs::read(&self.config).and_then(text_of).with_context(|| shown.clone())?;
         let mut own = text.parse::<DocumentMut>().with_context(|| shown.clone())?;
@@ -35,7 +38,6 @@ impl Adopt {
         if taken.is_empty() {
             return say(format!("{shown} says nothing that is the fleet's.\n"));
         }
-        let api = Api::new(&self.access)?;
         let keys = taken.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>().join(", ");
         taken.sort_by(|(a, _), (b, _)| a.cmp(b));
         let put = |_: &SettingsView, document: &mut DocumentMut| {

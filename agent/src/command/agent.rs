@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use anyhow::Context as _;
+use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, Terms, with_causes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,7 +23,6 @@ use crate::edge::archive::Archive;
 use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::clock::Clock;
 use crate::edge::cloud::{self, CloudHandle};
-use crate::edge::colleague::direct;
 use crate::edge::forwarder::Forwarder;
 use crate::edge::http::fleet_settings::Desk;
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot};
@@ -55,6 +55,7 @@ pub struct Agent {
 
 impl Agent {
     pub async fn run(self) -> anyhow::Result<()> {
+        super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let log = log_by(&config);
         for warning in config.warnings() {
@@ -125,6 +126,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
     if source.is_none() {
         pulls.iter().for_each(|pulls| pulls.order(PullOrders::default()));
     }
+    tokens::write_down(&path, &config);
     let (config_now, configs) = watch::channel(Arc::new(config.clone()));
     if let Some(file) = config.mediamtx.rendered.file.clone() {
         let (pulls, mediamtx) = (pulls.as_ref().map(Pulls::orders), Arc::clone(&mediamtx));
@@ -189,8 +191,11 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         .as_ref()
         .zip(recordings.clone())
         .map(|(archive, folder)| archive.follow(folder, Arc::clone(&mediamtx), min_free, clock, paces.clone()));
+    let colleague = doors::colleague(&config);
+    let client = colleague.client().build()?;
     let http_settings = HttpSettings {
         listen: config.http.listen,
+        identity: Identity::of(&config.cluster.key.agent_seed()),
         tls: config.http.tls.clone(),
         keys: doors::keys(&config, Some(Arc::clone(&answering))),
         playback: PlaybackSettings {
@@ -198,7 +203,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
             folder: recordings,
             archive,
             credentials: config.cluster.key.fleet_credentials(),
-            colleague: doors::colleague(&config),
+            colleague: colleague.clone(),
             fetched: Arc::clone(&recordings_fetched),
         },
         workers: registry.as_ref().map(RegistryHandle::worker_records),
@@ -261,8 +266,8 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         reloads: reload,
         node: reloads_in.clone(),
         snapshots: snapshot.subscribe(),
-        client: direct().build()?,
-        colleague: doors::colleague(&config),
+        client: client.clone(),
+        colleague: colleague.clone(),
         refused: None,
     };
     tokio::spawn(keeper.run(changes));
@@ -281,7 +286,6 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         }),
         node: reloads_in,
     };
-    tokens::write_down(&reloading.path, &config);
     tokio::spawn(reloading.run(hangup, reload_orders));
     let losses = losses::watch(server.workers.clone(), snapshot.subscribe());
     let certificates = certificates::watch(node_id.clone(), certificate_files(&config));
@@ -305,10 +309,10 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
     let names = Names::follow(names.clone(), addresses.clone(), told.ip(), names::system_resolver);
     let names = names.with_pages(agent_check.shown());
     metrics.register_collector(names.collector());
-    let forwarder = Forwarder { client: direct().build()?, colleague: doors::colleague(&config) };
+    let forwarder = Forwarder { client: client.clone(), colleague };
     let (learned_in, learned) = mpsc::channel(1);
-    tokio::spawn(learning::from_others(direct().build()?, snapshot.subscribe(), learned_in));
-    tokio::spawn(learning::last_day(direct().build()?, snapshot.subscribe(), server.days.clone()));
+    tokio::spawn(learning::from_others(client.clone(), snapshot.subscribe(), learned_in));
+    tokio::spawn(learning::last_day(client, snapshot.subscribe(), server.days.clone()));
     let edges = Edges {
         gossip,
         registry,

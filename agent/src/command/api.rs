@@ -9,7 +9,7 @@ use mtxfleet_wire::{
     Forgotten, HealthView, LoadReport, MemberView, NodeId, OrchestratorView, OrderedBy, ReloadView, Renewal,
     RenewalOrder, Role, SettingsOrder, SettingsVersion, SettingsView, StrangerView, StreamView, WorkersView, text_of,
 };
-use reqwest::header::RETRY_AFTER;
+use reqwest::header::{AUTHORIZATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
@@ -44,19 +44,18 @@ impl Api {
         let (agent, local_token) = match &access.agent {
             Some(agent) if agent.contains("://") => (agent.clone(), None),
             Some(address) => (format!("http://{address}"), None),
-            None => local::access(),
+            None => local::access()?,
         };
         let token = match &access.token_file {
             Some(file) => {
-                let text = std::fs::read(file).and_then(text_of);
+                let text = super::account::as_owner_of(file, || Ok(std::fs::read(file).and_then(text_of)?));
                 Some(text.with_context(|| format!("cannot read the token from {}", file.display()))?.trim().to_owned())
             }
             None => std::env::var("MTXFLEET_TOKEN").ok().or(local_token),
         };
         // Of several that are good the first is shown.
         let token = token.map(|text| text.lines().next().unwrap_or_default().trim().to_owned());
-        // An answer to an order may take as long as the registry's admission.
-        let client = crate::edge::colleague::direct().timeout(Duration::from_secs(10)).build()?;
+        let client = client(None)?;
         let needs_tls = is_through_tls(&agent);
         Ok(Self { client, agent: agent.trim_end_matches('/').to_owned(), token, needs_tls })
     }
@@ -183,7 +182,7 @@ impl Api {
             return Ok(self.clone());
         }
         let Some(facts) = &member.facts else { bail!("{node} has not said yet where its agent is; try again") };
-        Ok(Self { agent: facts.http.trim_end_matches('/').to_owned(), ..self.clone() })
+        Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
     }
 
     /// Has the agent that is asked miss a camera no more.
@@ -231,21 +230,36 @@ impl Api {
     }
 
     async fn authorised(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
-        let request = match &self.token {
-            Some(_) if self.needs_tls && !is_through_tls(&self.agent) => bail!(
-                "the fleet knows this agent as {}, and the token would go there in clear; name the node's own http.tls_listen: \
-                 --agent https://HOST:PORT",
-                self.agent
-            ),
-            Some(token) => request.bearer_auth(token),
-            None => request,
-        };
-        let response = self.send(request).await?;
+        let (mut request, mut client) = (request.build()?, self.client.clone());
+        if let Some(token) = &self.token {
+            if let Some(certificate) = self.certificate(request.url()).await {
+                _ = request.url_mut().set_scheme("https");
+                client = self::client(Some(certificate))?;
+            } else if self.needs_tls && !is_through_tls(&self.agent) {
+                bail!(
+                    "the fleet knows this agent as {}, and the token would go there in clear; name the node's own http.tls_listen: \
+                     --agent https://HOST:PORT",
+                    self.agent
+                );
+            }
+            let bearer = format!("Bearer {token}").parse().context("the token has characters that no token has")?;
+            request.headers_mut().insert(AUTHORIZATION, bearer);
+        }
+        let response = self.send(reqwest::RequestBuilder::from_parts(client, request)).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
             let what = if self.token.is_some() { "the agent does not take this token" } else { "this needs a token" };
             bail!("{what}; give the agents' http.token with --token-file, or in MTXFLEET_TOKEN");
         }
         Ok(response)
+    }
+
+    /// What the agent that was named by `http://` says it shows through TLS. That keeps the token from whoever listens, and not from who
+    /// answers in the agent's place.
+    async fn certificate(&self, url: &reqwest::Url) -> Option<String> {
+        let port = url.port().filter(|_| url.scheme() == "http" && !self.needs_tls)?;
+        let facts = self.get::<MemberView>("/v1/node").await.ok()?.facts?;
+        // At another port a web server may stand before it.
+        facts.tls.agent.filter(|_| facts.http.ends_with(&format!(":{port}")))
     }
 
     async fn send(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
@@ -256,6 +270,12 @@ impl Api {
     fn url(&self, path: &str) -> String {
         format!("{}{path}", self.agent)
     }
+}
+
+/// `certificate`: by which the fleet knows the agent.
+fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
+    // An answer to an order may take as long as the registry's admission.
+    crate::edge::colleague::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
 }
 
 fn is_through_tls(agent: &str) -> bool {

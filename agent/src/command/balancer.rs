@@ -54,7 +54,7 @@ pub struct Balancer {
     #[arg(long)]
     rtsp_by_haproxy: bool,
     /// File with the agents' token for workers (`http.worker_token`): viewers over RTSP then get what was recorded when a node dies
-    /// [default: /etc/mtxfleet/worker.token, if there is one].
+    /// [default: worker.token in /etc/mtxfleet-lb, or else in /etc/mtxfleet, if it can be read].
     #[arg(long, value_name = "FILE")]
     worker_token_file: Option<PathBuf>,
     /// Where Prometheus finds the figures of RTSP [default: nowhere].
@@ -64,7 +64,7 @@ pub struct Balancer {
     #[arg(long)]
     max_connections: Option<u32>,
     /// Folder for HAProxy's file, its sockets, and what is known of the fleet.
-    #[arg(long, default_value = "/var/lib/mtxfleet-balancer")]
+    #[arg(long, env = "MTXFLEET_BALANCER_DIR", default_value = "/var/lib/mtxfleet-balancer")]
     dir: PathBuf,
     /// HAProxy, 2.6 or later.
     #[arg(long, default_value = "haproxy")]
@@ -91,10 +91,10 @@ impl BalancerRtsp {
     }
 }
 
-/// Where `mtxfleet init` writes it on every node.
+/// The balancer's own copy, or the one that every node has.
 fn token_of_node() -> Option<PathBuf> {
-    let file = PathBuf::from("/etc/mtxfleet/worker.token");
-    std::fs::read(&file).is_ok().then_some(file)
+    let files = ["/etc/mtxfleet-lb/worker.token", "/etc/mtxfleet/worker.token"].map(PathBuf::from);
+    files.into_iter().find(|file| std::fs::read(file).is_ok())
 }
 
 fn log() {

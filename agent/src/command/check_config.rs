@@ -16,6 +16,7 @@ pub struct CheckConfig {
 
 impl CheckConfig {
     pub fn run(self) -> anyhow::Result<()> {
+        super::account::become_owner_of(&self.file)?;
         let config = Config::load(&self.file)?;
         if let Some((_, files)) = config.http.tls.clone() {
             files.acceptor().map_err(anyhow::Error::msg).context("http.tls_listen")?;

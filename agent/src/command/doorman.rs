@@ -28,6 +28,7 @@ pub struct Doorman {
 
 impl Doorman {
     pub async fn run(self) -> anyhow::Result<()> {
+        super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
         let set_level = log_by(&config);
         tls::install_crypto();

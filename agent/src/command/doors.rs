@@ -6,6 +6,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use mediamtx_config::Document;
 
+use mtxfleet_tls::Identity;
+
 use crate::config::{ClusterKey, Config, Secret};
 use crate::edge::access::{Doorman, DoormanServer};
 use crate::edge::colleague::Colleague;
@@ -20,13 +22,22 @@ pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
         workers: shown(&config.http.worker_tokens),
         agents: config.cluster.good_keys().map(ClusterKey::agent_token).collect(),
         doorman,
+        strict: config
+            .cluster
+            .strict
+            .then(|| config.access.iter().flat_map(|access| access.balancers.clone()).collect()),
     }
 }
 
 /// What it shows to other agents.
 pub(super) fn colleague(config: &Config) -> Colleague {
     let before = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
-    Colleague { token: config.cluster.key.agent_token(), before: before.map(|secret| secret.expose().to_owned()) }
+    Colleague {
+        token: config.cluster.key.agent_token(),
+        // Nodes of a release that would need it are in no strict fleet.
+        before: before.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned()),
+        certificates: config.cluster.good_keys().map(|key| Identity::of(&key.agent_seed()).fingerprint()).collect(),
+    }
 }
 
 /// What answers MediaMTX. Without `[access]` that lets everybody publish and watch.

@@ -9,14 +9,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, text_of};
 
 use self::first::First;
 use self::folder::{File, Readers};
 use self::settings::Settings;
+use super::account::{FOLDER, Owner, become_owner_of};
 use super::output::say;
 use super::render::mediamtx_of;
-use crate::config::{Cloud, CloudDriver, Config};
+use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
+use crate::edge::mediamtx::settings::FLEET_PEM;
 use crate::edge::settings::disk::FIRST;
 
 mod first;
@@ -119,6 +122,10 @@ impl Init {
         complete(&mut settings, beside.as_deref(), has_units)?;
         let begins = settings.seeds().is_empty() && settings.get("cloud").is_none() && settings.get("access").is_none();
         let secrets = secrets(&mut settings, &folder, begins)?;
+        if begins && !open {
+            // Those who are invited have it before they hear the fleet's settings, so that their MediaMTX starts as it is to be.
+            settings.fill("cluster.starts_strict", true)?;
+        }
         let first = begins.then(|| First::new(&folder, &settings, open)).transpose()?;
         ensure!(
             first.is_some() || !open,
@@ -146,6 +153,10 @@ impl Init {
         if let Some(first) = &first {
             files.push(File { name: FIRST, text: first.text.clone(), readers: Readers::Owner });
         }
+        if config.cluster.tls != ClusterTls::Off {
+            let text = Identity::of(&config.cluster.key.server_seed()).secret_pem();
+            files.push(File { name: FLEET_PEM, text, readers: Readers::Group });
+        }
         files.push(File { name: MEDIAMTX_YML, text: mediamtx, readers: Readers::Group });
         files.push(File { name: AGENT_TOML, text, readers: Readers::Owner });
         Ok(Plan { folder, files, config, node, first })
@@ -153,8 +164,13 @@ impl Init {
 
     /// By the file, then by the flags.
     fn asked(self) -> anyhow::Result<Settings> {
-        let mut settings = match &self.from {
-            Some(file) => given(file, &read(file)?)?,
+        let from = self.from.as_ref().map(|file| given(file, &read(file)?)).transpose()?;
+        if Owner::of(&self.directory).is_some() && self.directory == Path::new(FOLDER) {
+            folder::hand_over(&self.directory, SECRETS.map(|(_, name)| name).into_iter().chain([FIRST]))?;
+        }
+        become_owner_of(&self.directory)?;
+        let mut settings = match from {
+            Some(given) => given,
             None if self.beside => neighbour(&self.directory)?,
             None => Settings::default(),
         };

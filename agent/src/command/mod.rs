@@ -1,5 +1,6 @@
 //! One file per subcommand.
 
+mod account;
 mod adopt;
 pub mod agent;
 pub mod api;

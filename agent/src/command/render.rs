@@ -8,6 +8,7 @@ use mediamtx_config::{
     DistributionFrontends, Document, Frontend, Haproxy, RtmpFrontends, Server, Servers, Tls, WebRtc,
 };
 
+use super::account::{Owner, as_owner_of, become_owner_of};
 use super::output::say;
 use super::player_ports::{PlayerPorts, RtmpPorts};
 use crate::config::Config;
@@ -122,12 +123,18 @@ impl Render {
     pub async fn run(self) -> anyhow::Result<()> {
         let (text, config) = match self.what {
             What::Mediamtx(mediamtx) => {
-                let config = Config::load(&mediamtx.config)?;
-                (mediamtx.render(config.clone())?, Some(config))
+                let path = mediamtx.config.clone();
+                let (text, mut config) = as_owner_of(&path, || mediamtx.load_and_render())?;
+                // Root runs no program that the agent's account has chosen.
+                if Owner::of(&path).is_some() {
+                    "mediamtx".clone_into(&mut config.mediamtx.rendered.program);
+                }
+                (text, Some(config))
             }
             What::Haproxy(haproxy) => (haproxy.render()?, None),
         };
         let Some(file) = self.output else { return say(text) };
+        become_owner_of(&file)?;
         let shown = file.display();
         let mut mode = 0o666;
         if let Some(config) = config {
@@ -169,6 +176,15 @@ pub(super) fn mediamtx_of(config: Config) -> anyhow::Result<String> {
 }
 
 impl Mediamtx {
+    fn load_and_render(self) -> anyhow::Result<(String, Config)> {
+        let config = Config::load(&self.config)?;
+        if let Err(error) = super::tokens::write_certificate(&config) {
+            let file = config.mediamtx.rendered.fleet_pem.display();
+            eprintln!("note: MediaMTX needs {file}, which the agent writes at its start: {error}");
+        }
+        Ok((self.render(config.clone())?, config))
+    }
+
     fn render(self, mut config: Config) -> anyhow::Result<String> {
         if let Some(warning) = config.open_to_all() {
             eprintln!("note: {warning}");

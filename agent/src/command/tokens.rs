@@ -1,12 +1,17 @@
-//! Tokens of the fleet's settings as files beside `agent.toml`, for people and their programs on this machine.
+//! Secrets as files beside `agent.toml`: tokens of the fleet's settings for people and their programs, and MediaMTX's certificate.
 
 use std::path::Path;
 
-use crate::config::{Config, Secret};
-use crate::edge::server_file::replace;
+use mtxfleet_tls::Identity;
+
+use crate::config::{ClusterTls, Config, Secret};
+use crate::edge::server_file::{SECRET, replace};
 
 /// Where the node's own file has tokens, or names such files, nothing is written.
 pub(super) fn write_down(agent_toml: &Path, config: &Config) {
+    if let Err(error) = write_certificate(config) {
+        tracing::warn!(file = %config.mediamtx.rendered.fleet_pem.display(), %error, "MediaMTX's certificate is not written there");
+    }
     let Config { http, own, .. } = config;
     for (key, name, tokens) in
         [("http.token", "http.token", &http.tokens), ("http.worker_token", "worker.token", &http.worker_tokens)]
@@ -20,4 +25,16 @@ pub(super) fn write_down(agent_toml: &Path, config: &Config) {
             tracing::warn!(file = %file.display(), %error, "the fleet's token is not written there");
         }
     }
+}
+
+/// Before MediaMTX gets a file that names it. It follows a change by itself.
+pub(super) fn write_certificate(config: &Config) -> std::io::Result<()> {
+    if config.cluster.tls != ClusterTls::Off {
+        replace(
+            &config.mediamtx.rendered.fleet_pem,
+            &Identity::of(&config.cluster.key.server_seed()).secret_pem(),
+            SECRET,
+        )?;
+    }
+    Ok(())
 }

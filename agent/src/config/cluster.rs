@@ -39,6 +39,20 @@ pub struct Cluster {
     pub min_distribution: u32,
     /// Nobody gets in without a login until this node has heard which settings the fleet has (false).
     pub starts_closed: bool,
+    /// Has the defaults and rules of a new fleet (`starts_strict`, which is false).
+    pub strict: bool,
+    /// (On where it is strict, else off.)
+    pub tls: ClusterTls,
+}
+
+/// What goes through TLS between the fleet's machines, with certificates that are made of its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterTls {
+    Off,
+    /// RTSP, and the agents' HTTP. Their plain ports stay open for others.
+    On,
+    /// HLS, WHEP and RTMP, too, which have one port each: only `mtxfleet balancer` reaches them then.
+    All,
 }
 
 impl Cluster {
@@ -119,6 +133,17 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let min_ingestion = section.integer("min_ingestion", 1, 0..=1000);
     let min_distribution = section.integer("min_distribution", 2, 0..=1000);
     let starts_closed = section.flag("starts_closed", false);
+    let starts_strict = section.flag("starts_strict", false);
+    let strict = section
+        .optional_flag("strict", "`starts_strict`")
+        .zip(starts_strict)
+        .map(|(strict, starts)| strict.unwrap_or(starts));
+    let tls = section.optional("tls", "`on` where `strict`, else `off`", "on", |text| match text {
+        "off" => Ok(ClusterTls::Off),
+        "on" => Ok(ClusterTls::On),
+        "all" => Ok(ClusterTls::All),
+        _ => Err(format!("{text:?} is none of \"off\", \"on\" and \"all\"")),
+    });
     Some(Cluster {
         name: name?,
         key: key??,
@@ -126,5 +151,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         min_ingestion: min_ingestion? as u32,
         min_distribution: min_distribution? as u32,
         starts_closed: starts_closed?,
+        strict: strict?,
+        tls: tls?.unwrap_or(if strict? { ClusterTls::On } else { ClusterTls::Off }),
     })
 }

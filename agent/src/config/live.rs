@@ -8,7 +8,7 @@ type Take = fn(&mut Config, &Config) -> Option<()>;
 
 /// A name stands for its key, or for all keys of its section; of two that fit, the longer one counts. What no line names needs a
 /// restart. `docs/ref/config.md` has the same list.
-const LIVE: [(&str, Take); 24] = [
+const LIVE: [(&str, Take); 27] = [
     ("access", |live, new| {
         // Users that move to a login server must not be gone before that is asked.
         let elsewhere = |config: &Config| {
@@ -33,6 +33,9 @@ const LIVE: [(&str, Take); 24] = [
     ("cameras.settle", cameras),
     ("cluster.min_distribution", sizes),
     ("cluster.min_ingestion", sizes),
+    ("cluster.starts_strict", strictness),
+    ("cluster.strict", strictness),
+    ("cluster.tls", strictness),
     ("distribution", sizes),
     ("distribution.relay_max_streams", at_a_start),
     ("distribution.source", at_a_start),
@@ -84,6 +87,11 @@ fn sizes(live: &mut Config, new: &Config) -> Option<()> {
     live.cluster.min_distribution = new.cluster.min_distribution;
     live.policies.clone_from(&new.policies);
     live.policies.set_dry_run(live.orchestrator.dry_run);
+    Some(())
+}
+
+fn strictness(live: &mut Config, new: &Config) -> Option<()> {
+    (live.cluster.strict, live.cluster.tls) = (new.cluster.strict, new.cluster.tls);
     Some(())
 }
 

@@ -10,7 +10,7 @@ use super::section::{Reader, plain};
 ///
 /// Architecture invariant: none of them names a program or a file. Who may change the settings could else run commands on every machine,
 /// or have any file of the agent's sent somewhere.
-pub const FLEETS: [&str; 27] = [
+pub const FLEETS: [&str; 30] = [
     "access.balancers",
     "access.http",
     "access.jwks",
@@ -18,6 +18,7 @@ pub const FLEETS: [&str; 27] = [
     "access.jwt_claim",
     "access.jwt_issuer",
     "access.open",
+    "access.origins",
     "access.user",
     "balancer.addresses",
     "balancer.haproxy.expected_pollers",
@@ -28,6 +29,8 @@ pub const FLEETS: [&str; 27] = [
     "cameras.settle",
     "cluster.min_distribution",
     "cluster.min_ingestion",
+    "cluster.strict",
+    "cluster.tls",
     "distribution",
     "drain",
     "http.token",

@@ -37,6 +37,7 @@ impl EventLoop {
     async fn perform_one(&mut self, effect: Effect) {
         let edges = &mut self.edges;
         match effect {
+            Effect::PublishFacts(facts) => complain(edges.gossip.set_facts(&facts).await),
             Effect::PublishLoad(load) => complain(edges.gossip.set_load(&load).await),
             Effect::PublishStreams(streams) => {
                 edges.gossip.set_streams(&streams).await;

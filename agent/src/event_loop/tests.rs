@@ -80,7 +80,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         recordings_fetched: Arc::default(),
         forwarder: Forwarder {
             client: reqwest::Client::new(),
-            colleague: Colleague { token: String::new(), before: None },
+            colleague: Colleague { token: String::new(), before: None, certificates: Vec::new() },
         },
         availability: AvailabilityFile::new(&state_dir),
         restart_command: Vec::new(),

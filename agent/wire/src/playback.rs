@@ -4,6 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeId, StreamName, UnixMillis};
 
+/// Beside a worker's token, for recordings: its login as in `Authorization`; empty where it has none, or was not asked for it yet.
+pub const LOGIN_HEADER: &str = "mtxfleet-login";
+/// And what stands behind the stream's URL, such as `token=...`.
+pub const QUERY_HEADER: &str = "mtxfleet-query";
+
 /// The recordings of one stream, of all ingestion nodes that answered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -85,7 +85,7 @@ impl std::fmt::Display for NodeState {
     }
 }
 
-/// What does not change while a node's agent runs.
+/// What does not change while a node's agent runs, but for `tls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeFacts {
@@ -121,6 +121,55 @@ pub struct NodeFacts {
     /// Where its agent's configuration is, if not where those units have it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub config: String,
+    #[serde(default, skip_serializing_if = "NodeTls::is_none")]
+    pub tls: NodeTls,
+}
+
+impl NodeFacts {
+    /// Where other agents reach its agent.
+    #[must_use]
+    pub fn agent_url(&self) -> String {
+        let url = self.http.trim_end_matches('/');
+        match url.strip_prefix("http://").filter(|_| self.tls.agent.is_some()) {
+            Some(address) => format!("https://{address}"),
+            None => url.to_owned(),
+        }
+    }
+}
+
+/// How the fleet's other machines reach a node through TLS. A certificate is named by its SHA-256, in hexadecimal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct NodeTls {
+    /// The certificate that its agent shows to whoever begins with TLS at the port of `http`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rtsps: Option<Rtsps>,
+    /// HLS, WHEP and RTMP speak nothing else.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub players: bool,
+    /// The certificates that it has made of the cluster's key, for HAProxy, which trusts none by its hash.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pem: String,
+}
+
+impl NodeTls {
+    #[must_use]
+    pub const fn is_none(&self) -> bool {
+        self.agent.is_none() && self.rtsps.is_none() && !self.players
+    }
+}
+
+/// Where a node's MediaMTX serves RTSP through TLS.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Rtsps {
+    /// At the host of `rtsp`.
+    pub port: u16,
+    /// The certificate that it shows.
+    pub fingerprint: String,
 }
 
 /// How the node's MediaMTX answers its agent.
@@ -315,6 +364,7 @@ impl NodeFacts {
             instance: None,
             image: None,
             knows_agents: true,
+            tls: NodeTls { agent: None, rtsps: None, players: false, pem: String::new() },
             unit: String::new(),
             config: String::new(),
         }

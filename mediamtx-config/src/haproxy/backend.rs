@@ -186,6 +186,7 @@ pub(super) fn agents(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
     let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {}", tls.certificate)).unwrap_or_default();
     _ = writeln!(out, "\nfrontend to_{name}\n    mode http\n    bind {}{tls}{WORKERS_ASK}", frontend.bind);
     _ = writeln!(out, "    default_backend {name}\n\nbackend {name}\n    mode http\n    balance roundrobin");
+    _ = writeln!(out, "    http-request set-header X-Forwarded-For %[src]");
     _ = writeln!(out, "    # Events are passed on as they come.\n    option http-no-delay\n    option httpchk");
     _ = writeln!(out, "    http-check send meth GET uri /livez\n    http-check expect status 200");
     servers(haproxy, name, &frontend.servers, Kind::Http, out);

@@ -19,6 +19,8 @@ pub struct LiveServer {
     pub agent: SocketAddr,
     /// HAProxy speaks TLS with it.
     pub tls: bool,
+    /// And asks for a certificate that it trusts.
+    pub is_verified: bool,
     /// The command that adds it. It is in maintenance then, and its checks are off.
     pub add: String,
 }
@@ -62,7 +64,16 @@ impl Haproxy {
                     self.defaults(kind),
                     encryption(server)
                 );
-                live.push(LiveServer { backend, name, id, address, agent, tls, add });
+                live.push(LiveServer {
+                    backend,
+                    name,
+                    id,
+                    address,
+                    agent,
+                    tls,
+                    is_verified: server.trusted.is_some(),
+                    add,
+                });
             }
         }
         live
@@ -101,7 +112,11 @@ fn checks(server: &Server, id: u32, send: &str) -> String {
     format!("id {id} check agent-check agent-addr {ip} agent-port {port} agent-send {send}")
 }
 
-/// A server is known by its address, here as without TLS: its certificate may be of any name.
-const fn encryption(server: &Server) -> &'static str {
-    if server.tls { " ssl check-ssl verify none" } else { "" }
+/// Its certificate may be of any name.
+fn encryption(server: &Server) -> String {
+    match &server.trusted {
+        _ if !server.tls => String::new(),
+        Some(file) => format!(" ssl check-ssl verify required ca-file {file}"),
+        None => " ssl check-ssl verify none".to_owned(),
+    }
 }

@@ -118,7 +118,15 @@ impl Stage {
     /// # Errors
     /// When a part does not come up.
     pub async fn start(server: ServerBinary, gops: &[u64]) -> Result<Self> {
-        let lab = Lab::builder().ingestion(2).settings(Settings::demo()).server(server).start().await?;
+        Self::start_with(server, gops, Settings::demo()).await
+    }
+
+    /// The same with other settings.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_with(server: ServerBinary, gops: &[u64], settings: Settings) -> Result<Self> {
+        let lab = Lab::builder().ingestion(2).settings(settings).server(server).start().await?;
         let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
         let balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
         let chain = async |(number, gop): (usize, &u64)| {

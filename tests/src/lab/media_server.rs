@@ -20,6 +20,8 @@ pub const ZONE: &str = "MTXFLEET_LAB_ZONE";
 #[derive(Debug, Clone, Copy)]
 pub struct Listeners {
     pub rtsp: SocketAddr,
+    /// In a lab with TLS.
+    pub rtsps: SocketAddr,
     pub api: SocketAddr,
     pub metrics: SocketAddr,
     pub playback: SocketAddr,
@@ -61,6 +63,7 @@ impl Listeners {
     pub fn next(loopback: &mut Loopback) -> Result<Self> {
         Ok(Self {
             rtsp: loopback.port()?,
+            rtsps: loopback.port()?,
             api: loopback.port()?,
             metrics: loopback.port()?,
             playback: loopback.port()?,

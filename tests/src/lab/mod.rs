@@ -15,6 +15,7 @@ pub mod balancer;
 pub mod browser;
 pub mod camera;
 pub mod camera_box;
+pub mod capture;
 pub mod cloud;
 pub mod cycles;
 pub mod drain;
@@ -275,7 +276,7 @@ impl Builder {
             Frontend { bind, servers: Servers::List(nodes.iter().filter_map(server).collect()) }
         };
         let rtmp = if self.rtmp { Some(frontend(loopback.port()?, |at| at.rtmp)) } else { None };
-        let web = if self.web {
+        let web = if self.web && shared.settings.tls != Some("all") {
             let hls = frontend(loopback.port()?, |at| Some(at.web?.hls));
             let whep = frontend(loopback.port()?, |at| Some(at.web?.whep));
             Some(balancer::Web { hls, whep })

@@ -34,6 +34,8 @@ pub struct Settings {
     pub server_files: bool,
     /// Distribution nodes that relay streams instead of redirecting their server (none).
     pub relaying: Vec<&'static str>,
+    /// `cluster.tls` of a strict fleet (none: it is of a release before). Where nodes come from a cloud, there is none.
+    pub tls: Option<&'static str>,
     /// More tables of the configuration (none). Where `[access]` is among them the program itself renders MediaMTX's files.
     pub more: String,
 }
@@ -83,7 +85,7 @@ impl Plan {
             agent_check: self.agent_check.to_string(),
             balanced_as: self.id.to_string(),
             instance: shared.settings.instance.clone().filter(|_| self.role == Role::Distribution),
-            web: self.at.web.is_some(),
+            web: self.at.web.is_some() && shared.settings.tls != Some("all"),
             // As `mtxfleet init` writes it: the agent hands out the files themselves.
             disk: (self.role == Role::Ingestion).then(|| dir.join("recordings").display().to_string()),
         }
@@ -119,9 +121,17 @@ impl Node {
         let dir = folder.join(plan.id.as_str());
         std::fs::create_dir(&dir)?;
         let config = dir.join("mtxfleet.toml");
-        std::fs::write(&config, agent_config(&plan.fields(shared, &dir), shared))
-            .with_context(|| config.display().to_string())?;
-        let server = if shared.settings.server_files || shared.settings.more.contains("[access") {
+        let mut text = agent_config(&plan.fields(shared, &dir), shared);
+        let strict = shared.settings.tls.map(|tls| format!("strict = true\ntls = \"{tls}\"\n"));
+        if strict.is_some() || shared.settings.server_files && !text.contains("rtsps") {
+            let lines = format!("{}[mediamtx]\nrtsps = \"{}\"\n", strict.unwrap_or_default(), plan.at.rtsps);
+            text = text.replacen("[mediamtx]\n", &lines, 1);
+        }
+        std::fs::write(&config, text).with_context(|| config.display().to_string())?;
+        let server = if shared.settings.tls.is_some()
+            || shared.settings.server_files
+            || shared.settings.more.contains("[access")
+        {
             let text = media_server::rendered(&shared.agent, &config, plan.at, &dir)?;
             MediaServer::start_with(&shared.binary, &plan.id, plan.at, &text, &dir, logs)?
         } else {

@@ -44,6 +44,13 @@ pub(super) fn router(server: Arc<Server>) -> Router {
             router = router.route(&format!("/v3/{list}/list"), get(async |query| page(Vec::<Value>::new(), query)));
         }
     }
+    if let Some((address, files)) = &server.config.rtsps {
+        // All that an agent needs to know of TLS. Its users are not told.
+        let global = json!({
+            "authMethod": "unknown", "rtspEncryption": "optional", "rtspsAddress": address, "rtspServerCert": files.certificate,
+        });
+        router = router.route("/v3/config/global/get", get(async || Json(global)));
+    }
     router
         .fallback(not_found)
         .method_not_allowed_fallback(not_found)
@@ -152,7 +159,8 @@ fn no_conf() -> ApiError {
 fn conf_item(path: &PathConf) -> Value {
     let source = path.source.as_deref().unwrap_or("publisher");
     json!({
-        "name": path.name, "source": source, "sourceOnDemand": path.on_demand,
+        "name": path.name, "source": source, "sourceFingerprint": path.source_fingerprint,
+        "sourceOnDemand": path.on_demand,
         "useAbsoluteTimestamp": path.absolute_timestamp, "rpiCameraTextOverlay": path.text_overlay,
     })
 }

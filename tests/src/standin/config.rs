@@ -14,6 +14,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use argon2::{Argon2, PasswordVerifier as _};
 use base64::Engine;
+use mtxfleet_http::CertificateFiles;
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest, Sha256};
@@ -25,6 +26,8 @@ use super::recording;
 pub struct Config {
     /// Where RTSP is served over TCP.
     pub rtsp_address: String,
+    /// And through TLS, with the PEM files of certificate and key.
+    pub rtsps: Option<(String, CertificateFiles)>,
     /// Where the control API is served, when it is on.
     pub api_address: Option<String>,
     /// Where metrics are served, when they are on.
@@ -55,6 +58,8 @@ pub struct PathConf {
     pub name: String,
     /// Where the stream is pulled from; `None` for a path that is published to.
     pub source: Option<String>,
+    /// Of the certificate that it is trusted by behind `rtsps://`.
+    pub source_fingerprint: String,
     /// Pull only while somebody reads.
     pub on_demand: bool,
     /// How long readers wait for the source.
@@ -131,6 +136,10 @@ struct Permission {
 struct Raw {
     rtsp: bool,
     rtsp_address: String,
+    rtsp_encryption: String,
+    rtsps_address: String,
+    rtsp_server_cert: String,
+    rtsp_server_key: String,
     rtmp: bool,
     hls: bool,
     webrtc: bool,
@@ -156,6 +165,10 @@ impl Default for Raw {
         Raw {
             rtsp: true,
             rtsp_address: ":8554".to_owned(),
+            rtsp_encryption: "no".to_owned(),
+            rtsps_address: ":8322".to_owned(),
+            rtsp_server_cert: "server.crt".to_owned(),
+            rtsp_server_key: "server.key".to_owned(),
             rtmp: true,
             hls: true,
             webrtc: true,
@@ -182,6 +195,7 @@ impl Default for Raw {
 #[serde(default, rename_all = "camelCase")]
 struct RawPath {
     source: Option<String>,
+    source_fingerprint: Option<String>,
     source_on_demand: Option<bool>,
     source_on_demand_start_timeout: Option<Span>,
     source_on_demand_close_after: Option<Span>,
@@ -219,6 +233,11 @@ impl Config {
         paths.sort_by_key(PathConf::rank);
         Ok(Config {
             rtsp_address: listen_address(&raw.rtsp_address),
+            rtsps: (raw.rtsp_encryption == "optional").then(|| {
+                let files =
+                    CertificateFiles { certificate: raw.rtsp_server_cert.into(), key: raw.rtsp_server_key.into() };
+                (listen_address(&raw.rtsps_address), files)
+            }),
             api_address: raw.api.then(|| listen_address(&raw.api_address)),
             metrics_address: raw.metrics.then(|| listen_address(&raw.metrics_address)),
             playback_address: raw.playback.then(|| listen_address(&raw.playback_address)),
@@ -321,6 +340,7 @@ impl PathConf {
         let close = own.source_on_demand_close_after.or(defaults.source_on_demand_close_after);
         Ok(PathConf {
             recording,
+            source_fingerprint: own.source_fingerprint.unwrap_or_default(),
             on_demand,
             start_timeout: start.unwrap_or(ten_seconds).0,
             close_after: close.unwrap_or(ten_seconds).0,

@@ -41,7 +41,12 @@ pub(super) async fn write_all(
                 }
             }
         }
-        match tokio::time::timeout(timeout, to.write_all(&bytes)).await {
+        match tokio::time::timeout(timeout, async {
+            to.write_all(&bytes).await?;
+            to.flush().await
+        })
+        .await
+        {
             Ok(written) => written?,
             Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client takes no data")),
         }

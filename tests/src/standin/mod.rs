@@ -3,7 +3,7 @@
 //! It serves RTSP over TCP (publish, read, pull on demand with redirects), the control API and the metrics that the
 //! agent uses, and a rolling recording of video, from the same `mediamtx.yml` as the real server. It behaves as MediaMTX 1.20.1 was seen to, and
 //! `tests/contract.rs` holds both to the same tests. What it leaves out: every other protocol, recording of
-//! sound, UDP, encryption, changes of the file beyond users,
+//! sound, UDP, TLS beyond `rtspEncryption: optional`, changes of the file beyond users,
 //! configuration by API beyond paths, hooks, splitting of large RTP packets, jitter and loss figures.
 //!
 //! ```text
@@ -32,6 +32,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::{net::TcpListener, sync::Semaphore};
+use tokio_rustls::TlsAcceptor;
 
 use config::Config;
 use paths::Server;
@@ -54,6 +55,12 @@ pub const VERSION: &str = "v1.20.1-standin";
 /// When an address cannot be bound.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let rtsp = listen("rtspAddress", &config.rtsp_address).await?;
+    let rtsps = match config.rtsps.clone() {
+        Some((address, files)) => {
+            Some((listen("rtspsAddress", &address).await?, files.acceptor().map_err(anyhow::Error::msg)?))
+        }
+        None => None,
+    };
     let api = listen_if("apiAddress", config.api_address.as_deref()).await?;
     let metrics = listen_if("metricsAddress", config.metrics_address.as_deref()).await?;
     let playback = listen_if("playbackAddress", config.playback_address.as_deref()).await?;
@@ -74,6 +81,13 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         tokio::spawn(serve_http(listener, router));
     }
     server.start_persistent_sources();
+    if let Some((listener, acceptor)) = rtsps {
+        tokio::spawn(serve_rtsp(server.clone(), listener, Some(acceptor)));
+    }
+    serve_rtsp(server, rtsp, None).await
+}
+
+async fn serve_rtsp(server: Arc<Server>, rtsp: TcpListener, tls: Option<TlsAcceptor>) -> anyhow::Result<()> {
     let free = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let permit = free.clone().acquire_owned().await.context("the semaphore is never closed")?;
@@ -86,9 +100,17 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
                 continue;
             }
         };
-        let server = server.clone();
+        // Packets are small, and a viewer wants them now.
+        let _ = socket.set_nodelay(true);
+        let (server, tls) = (server.clone(), tls.clone());
         tokio::spawn(async move {
-            session::serve(server, socket, peer).await;
+            if let Some(tls) = tls {
+                if let Ok(Ok(socket)) = tokio::time::timeout(server.config.read_timeout, tls.accept(socket)).await {
+                    session::serve(server, tokio::io::split(socket), peer).await;
+                }
+            } else {
+                session::serve(server, socket.into_split(), peer).await;
+            }
             drop(permit);
         });
     }

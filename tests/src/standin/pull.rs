@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
+use mtxfleet_ai_client::{Tls, Trust};
 use rtsp_types::{HeaderName, Method, Request, Response, StatusCode, Url, Version, headers};
 use tokio::{
     io::AsyncWriteExt,
@@ -46,7 +47,7 @@ pub(super) async fn run_on_demand(server: Arc<Server>, path: Arc<Path>, conf: Ar
     let give_up = Instant::now() + conf.start_timeout;
     let pulling = async {
         loop {
-            match timeout_at(give_up, Source::start(&url, server.config.read_timeout)).await {
+            match timeout_at(give_up, Source::start(&url, &conf.source_fingerprint, server.config.read_timeout)).await {
                 Some(Ok(source)) => {
                     source.deliver(&server, &path, &conf).await;
                     break;
@@ -69,7 +70,7 @@ pub(super) async fn run_on_demand(server: Arc<Server>, path: Arc<Path>, conf: Ar
 /// Pulls for ever.
 pub(super) async fn run_always(server: Arc<Server>, path: Arc<Path>, conf: &PathConf, url: String) {
     loop {
-        match Source::start(&url, server.config.read_timeout).await {
+        match Source::start(&url, &conf.source_fingerprint, server.config.read_timeout).await {
             Ok(source) => source.deliver(&server, &path, conf).await,
             Err(error) => tracing::info!("path {}: {error:#}", path.name),
         }
@@ -103,7 +104,7 @@ struct Connection {
 
 impl Source {
     /// Connects, follows redirects, sets up every track and plays.
-    async fn start(url: &str, patience: Duration) -> anyhow::Result<Source> {
+    async fn start(url: &str, fingerprint: &str, patience: Duration) -> anyhow::Result<Source> {
         let mut url = Url::parse(url).with_context(|| format!("{url} is no URL"))?;
         let credentials = (!url.username().is_empty()).then(|| {
             let plain = format!("{}:{}", url.username(), url.password().unwrap_or_default());
@@ -112,8 +113,15 @@ impl Source {
         for _ in 0..=MAX_REDIRECTS {
             // Those in the redirect are ignored: the first ones are kept.
             ensure!(url.set_username("").is_ok() && url.set_password(None).is_ok(), "{url} cannot be pulled");
-            ensure!(url.scheme() == "rtsp", "the source redirects to {url}, which is no rtsp://");
-            let mut connection = Connection::open(&url, credentials.clone(), patience).await?;
+            let mut at = url.clone();
+            if url.scheme() == "rtsps" {
+                let tls =
+                    Tls::new(&Trust::Certificate(fingerprint.to_owned()), "localhost").map_err(anyhow::Error::msg)?;
+                let door = tls.door(url.host_str().unwrap_or_default(), url.port().unwrap_or(322)).await?;
+                at = Url::parse(&format!("rtsp://{door}"))?;
+            }
+            ensure!(at.scheme() == "rtsp", "the source redirects to {url}, which is no rtsp://");
+            let mut connection = Connection::open(&at, credentials.clone(), patience).await?;
             connection.call(Method::Options, &url, &[]).await?;
             let accept = (headers::ACCEPT, "application/sdp".to_owned());
             let answer = connection.call(Method::Describe, &url, &[accept]).await?;

@@ -18,7 +18,11 @@ use std::{
 
 use anyhow::{anyhow, bail};
 use rtsp_types::{HeaderName, Method, Request, Response, StatusCode, Url, Version, headers};
-use tokio::{net::TcpStream, sync::mpsc, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+    time::timeout,
+};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -41,10 +45,11 @@ const LONGEST_PATH: usize = 512;
 const METHODS: &str = "DESCRIBE, ANNOUNCE, SETUP, PLAY, RECORD, PAUSE, GET_PARAMETER, TEARDOWN";
 
 /// Serves one connection until it ends.
-pub(super) async fn serve(server: Arc<Server>, socket: TcpStream, peer: SocketAddr) {
-    // Packets are small, and a viewer wants them now.
-    let _ = socket.set_nodelay(true);
-    let (read, write) = socket.into_split();
+pub(super) async fn serve(
+    server: Arc<Server>,
+    (read, write): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin + Send + 'static),
+    peer: SocketAddr,
+) {
     let (queue, outgoing) = mpsc::channel(server.config.write_queue_size);
     let kick = CancellationToken::new();
     let mut writer = tokio::spawn(message::write_all(write, outgoing, server.config.write_timeout));
@@ -108,7 +113,7 @@ impl Client {
     }
 
     /// Handles messages until the connection ends, and says why it did.
-    async fn run(&mut self, mut reader: MessageReader<impl tokio::io::AsyncRead + Unpin>) -> anyhow::Error {
+    async fn run(&mut self, mut reader: MessageReader<impl AsyncRead + Unpin>) -> anyhow::Error {
         loop {
             let step = tokio::select! {
                 message = timeout(self.patience(), reader.next()) => match message {

@@ -1,6 +1,7 @@
 //! Who gets in: cameras and viewers with logins of their own, through drains, a crash and a restart of the agents.
 
 mod cluster_key;
+mod in_clear;
 mod protocols;
 mod table;
 
@@ -15,7 +16,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use mtxfleet_ai_client::Credentials;
+use mtxfleet_ai_client::{Credentials, StreamConfig};
 use mtxfleet_tests::lab::address::Loopback;
 use mtxfleet_tests::lab::agent::client;
 use mtxfleet_tests::lab::camera::{Camera, CameraKind};
@@ -34,6 +35,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 
+pub use in_clear::nothing_secret_is_heard;
 use table::Credential;
 pub use table::every_door_opens;
 
@@ -98,7 +100,7 @@ async fn receives(reader: &ReconnectingReader) -> Result<()> {
 async fn worker(lab: &Lab) -> Result<Worker> {
     let credentials = Credentials { user: VIEWER.0.to_owned(), password: VIEWER.1.to_owned() };
     let config = lab.worker_config("worker-1", "cam1");
-    Worker::open(mtxfleet_ai_client::StreamConfig { credentials: Some(credentials), ..config }).await
+    Worker::open(StreamConfig { credentials: Some(credentials), ..config }).await
 }
 
 async fn more_frames(worker: &Worker) -> Result<()> {
@@ -190,6 +192,25 @@ async fn a_viewers_login_lasts_where_nodes_relay_what_they_serve_on_mediamtx() {
     let _turn = lab::turn_alone().await;
     let mut lab = fleet(server, "", &["dist-1", "dist-2"]).await.expect("a fleet");
     logins_last(&mut lab).await.expect("it goes on");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_camera_that_comes_straight_to_a_node_with_a_wrong_password_is_named_on_mediamtx() {
+    let Some(server) = real().await else { return };
+    let _turn = lab::turn().await;
+    let mut lab = fleet(server, "", &[]).await.expect("a fleet");
+    lab.cameras[0].process.kill();
+    let to = with_login(lab.nodes[0].server.at.rtsp, (CAMERA.0, "the-old-one"));
+    let mut camera = Camera::start("cam1", CameraKind::H264, &to, &lab.logs()).expect("it starts");
+    let named = wait_for("the verdict", 2 * PATIENCE, async || {
+        if camera.process.check_alive().is_err() {
+            camera.process.restart()?;
+        }
+        let said = serde_json::to_string(&lab.nodes[1].agent.health().await?)?;
+        ensure!(said.contains("login_refused") && said.contains("wants to publish at ingest-1"), "{said}");
+        Ok(said)
+    });
+    assert!(named.await.expect("it is told").contains("cam1"));
 }
 
 /// Where a key is published, and a token that it has signed: who shows it may watch `cam1`.

@@ -412,7 +412,7 @@ fn no_other_account_reads_the_files_of_the_table() {
             "recordings" => include_str!("../../../packaging/systemd/mediamtx.service"),
             "`node.state_dir`" => include_str!("../../../packaging/systemd/mtxfleet.service"),
             "`stats.sock`, `master.sock` of a balancer" => {
-                include_str!("../../../packaging/systemd/mtxfleet-balancer.service")
+                include_str!("../../../packaging/systemd/mtxfleet-lb.service")
             }
             files => {
                 for file in files.split('`').skip(1).step_by(2).filter(|file| !NAMED.contains(file)) {

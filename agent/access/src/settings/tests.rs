@@ -7,7 +7,7 @@ use super::{Access, access};
 const HASH: &str = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
 
 fn parsed(text: &str) -> Result<Option<Access>, String> {
-    let read = section::read(text, "agent.toml", |root| access(&root.table("access")));
+    let read = section::read(text, "agent.toml", |root| access(&root.table("access"), false));
     read.map_err(|errors| errors.to_string())
 }
 

@@ -184,12 +184,9 @@ impl Agents {
     async fn get(&self, agent: usize, what: &str, query: &[(&str, String)]) -> Result<Answer, ReadError> {
         let agent = self.urls.get(agent).ok_or(ReadError::NoAgent)?.clone();
         let url = format!("{}/v1/{what}/{}", agent.as_str().trim_end_matches('/'), self.settings.stream);
-        let mut request = self.http.get(url).query(query);
-        if let Some(token) = self.settings.token() {
-            request = request.bearer_auth(token);
-        }
+        let asked = crate::login::send(&self.settings, self.http.get(url).query(query));
         let within = ANSWER.min((self.settings.recording_timeout / 2).max(SHORTEST_ANSWER));
-        let response = match tokio::time::timeout(within, request.send()).await {
+        let response = match tokio::time::timeout(within, asked).await {
             Ok(response) => response.map_err(|error| ReadError::Away(agent.clone(), error))?,
             Err(_) => return Err(ReadError::Slow(agent)),
         };

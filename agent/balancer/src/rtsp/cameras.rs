@@ -37,7 +37,7 @@ fn ingestion(known: &[nodes::Node]) -> Arc<Vec<Node>> {
     let node = |node: &nodes::Node| Node {
         id: node.id.clone(),
         rtsp: node.rtsp,
-        tls: node.tls,
+        way: node.way.clone(),
         weight: node.weight,
         is_open: node.is_open,
         is_alive: node.is_alive,

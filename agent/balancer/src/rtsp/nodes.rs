@@ -8,8 +8,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_connection::{Socket, node};
-use mtxfleet_wire::{Mono, NodeId, Role, rendezvous_score};
+use mtxfleet_connection::Socket;
+use mtxfleet_connection::node::{self, Way};
+use mtxfleet_wire::{Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -34,14 +35,14 @@ pub(super) struct Node {
     pub id: NodeId,
     pub role: Role,
     pub rtsp: SocketAddr,
-    pub tls: bool,
+    pub way: Way,
     /// Takes new connections.
     pub is_open: bool,
     /// Heard lately.
     pub is_alive: bool,
     /// Its share of new connections, above 0.
     pub weight: f64,
-    pub agent: Option<SocketAddr>,
+    pub agent: Option<(SocketAddr, Way)>,
 }
 
 #[derive(Debug, Default)]
@@ -125,11 +126,14 @@ impl Nodes {
                 id: id.clone(),
                 role: node.role,
                 rtsp: node.rtsp,
-                tls: node.tls == Some(true),
+                way: node.way(),
                 is_open: word.is_open && node.serves && node.is_heard(),
                 is_alive: node.has_agent(),
                 weight: word.weight,
-                agent: node.http(),
+                agent: node.http().map(|address| {
+                    let vouched = |fingerprint| Way::Vouched(Rtsps { port: address.port(), fingerprint });
+                    (address, node.offers.agent.clone().map(vouched).unwrap_or_default())
+                }),
             }
         };
         self.cluster.send_if_modified(|known| {
@@ -162,10 +166,10 @@ impl Nodes {
     }
 
     /// Agents that answer, the one whose turn it is first.
-    pub(super) fn agents(&self, turn: usize) -> Vec<SocketAddr> {
+    pub(super) fn agents(&self, turn: usize) -> Vec<(SocketAddr, Way)> {
         let known = self.known.borrow();
         let alive = known.iter().filter(|node| node.is_alive);
-        let mut agents: Vec<SocketAddr> = alive.filter_map(|node| node.agent).collect();
+        let mut agents: Vec<_> = alive.filter_map(|node| node.agent.clone()).collect();
         let first = turn.checked_rem(agents.len()).unwrap_or_default();
         agents.rotate_left(first);
         agents
@@ -193,7 +197,7 @@ impl Nodes {
     pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Held)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
-            match node::open(node.rtsp, node.tls, self.told(client)).await {
+            match node::open(node.rtsp, &node.way, self.told(client)).await {
                 Ok(socket) => return Ok((socket, self.hold(node.rtsp))),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "a node cannot be connected to");
@@ -219,9 +223,14 @@ impl Nodes {
         self.send_proxy.then_some(client)
     }
 
-    /// Whether the server at this address speaks TLS only.
-    pub(super) fn has_tls(&self, address: SocketAddr) -> bool {
-        self.known.borrow().iter().any(|node| node.rtsp == address && node.tls)
+    /// To the server at this address. Of a node that is not known yet nobody can say, unless the fleet has no TLS.
+    pub(super) fn way_to(&self, address: Option<SocketAddr>) -> io::Result<Way> {
+        let known = self.known.borrow();
+        match known.iter().find(|node| Some(node.rtsp) == address) {
+            Some(node) => Ok(node.way.clone()),
+            None if known.iter().all(|node| !matches!(node.way, Way::Vouched(_))) => Ok(Way::Plain),
+            None => Err(io::Error::other("that node is not known here yet")),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_publish::Publishing;
-use mtxfleet_wire::{BalancerRecord, StreamName, ToldRecords, fnv1a, text_of};
+use mtxfleet_wire::{BalancerRecord, StreamName, ToldRecords, text_of};
 
 use super::gate::Gate;
 use super::process::Settings;
@@ -17,14 +17,19 @@ pub(super) struct Teller<'a> {
     gate: &'a Gate,
     publishing: &'a Publishing,
     client: reqwest::Client,
-    /// Of the agent that took the last one.
-    turn: usize,
+    /// Leads to an agent; after a failure a new connection does, to the next.
+    url: String,
 }
 
 impl<'a> Teller<'a> {
-    pub(super) fn new(settings: &'a Settings, gate: &'a Gate, publishing: &'a Publishing) -> io::Result<Self> {
+    pub(super) fn new(
+        settings: &'a Settings,
+        gate: &'a Gate,
+        publishing: &'a Publishing,
+        agents: &str,
+    ) -> io::Result<Self> {
         let client = crate::agents::client().build().map_err(io::Error::other)?;
-        Ok(Self { settings, gate, publishing, client, turn: usize::from(fnv1a(settings.name.as_bytes()) as u16) })
+        Ok(Self { settings, gate, publishing, client, url: format!("{agents}/v1/worker-records") })
     }
 
     /// And once more when that is over.
@@ -44,12 +49,12 @@ impl<'a> Teller<'a> {
     async fn tell(&mut self) {
         let token =
             self.settings.worker_token_file.as_ref().and_then(|file| std::fs::read(file).and_then(text_of).ok());
-        let (Some(token), Some(agent)) = (token, self.gate.nodes.agents(self.turn).first().copied()) else { return };
+        let Some(token) = token else { return };
         let told = ToldRecords { records: Vec::new(), balancer: Some(self.record()) };
-        let request = self.client.post(format!("http://{agent}/v1/worker-records")).bearer_auth(token.trim());
+        let request = self.client.post(&self.url).bearer_auth(token.trim());
         if let Err(error) = request.json(&told).send().await.and_then(reqwest::Response::error_for_status) {
-            tracing::debug!(%agent, %error, "an agent does not take who is served here");
-            self.turn += 1;
+            tracing::debug!(%error, "an agent does not take who is served here");
+            self.client = crate::agents::client().build().unwrap_or_default();
         }
     }
 

@@ -67,11 +67,16 @@ pub async fn run(settings: Settings, dir: &Path) -> io::Result<()> {
     tokio::spawn(async move { following.follow(agents, named, &folder).await });
     _ = tokio::time::timeout(HEAR_FIRST, nodes.are_known()).await;
 
+    // The fleet's agents change while a stream is open.
+    let to_agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let agents_url = format!("http://{}", to_agents.local_addr()?);
+    tokio::spawn(lead_to_agents(to_agents, Arc::clone(&nodes)));
+
     let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
     let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
     let (viewers, successor) = (Viewers::new(Arc::clone(&nodes)), Successor::at(succession::path(dir)));
     let shared = Shared::new(SharedConfig {
-        upstream: upstream(&settings, &nodes, &viewers).await?,
+        upstream: upstream(&settings, &nodes, &viewers, agents_url.clone()),
         linger: LINGER,
         max_streams: max,
         successor: successor.clone(),
@@ -100,7 +105,7 @@ pub async fn run(settings: Settings, dir: &Path) -> io::Result<()> {
         tracing::info!(connections = connections.len(), "this process takes no new connections");
         connections.wait().await;
     };
-    Teller::new(&settings, &server.gate, &server.publishing)?.during(serving).await;
+    Teller::new(&settings, &server.gate, &server.publishing, &agents_url)?.during(serving).await;
     tracing::info!("the last connection has ended, or is another process's");
     Ok(())
 }
@@ -194,19 +199,16 @@ impl Server {
 }
 
 /// How a stream is read from the fleet: as a worker that every drain waits for.
-async fn upstream(
+fn upstream(
     settings: &Settings,
     nodes: &Arc<Nodes>,
     viewers: &Arc<Viewers>,
-) -> io::Result<Box<mtxfleet_relay::Upstream>> {
-    // The fleet's agents change while a stream is open.
-    let agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let url = format!("http://{}", agents.local_addr()?);
-    tokio::spawn(lead_to_agents(agents, Arc::clone(nodes)));
+    url: String,
+) -> Box<mtxfleet_relay::Upstream> {
     // While one takes over from another, both read.
     let prefix = format!("{}-{}", settings.name, std::process::id());
     let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
-    Ok(Box::new(move |stream: &StreamName| {
+    Box::new(move |stream: &StreamName| {
         Some(StreamConfig {
             agents: vec![url.clone()],
             worker_token_file: token.clone(),
@@ -215,7 +217,7 @@ async fn upstream(
             entrance: Some(viewers.entrance(stream)),
             ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
         })
-    }))
+    })
 }
 
 /// To any that answers, the next one each time.
@@ -228,9 +230,8 @@ async fn lead_to_agents(listener: TcpListener, nodes: Arc<Nodes>) {
         };
         let agents = nodes.agents(turn.fetch_add(1, Relaxed));
         tokio::spawn(async move {
-            for agent in agents {
-                if let Ok(Ok(mut agent)) = tokio::time::timeout(Duration::from_secs(1), TcpStream::connect(agent)).await
-                {
+            for (agent, way) in agents {
+                if let Ok(mut agent) = mtxfleet_connection::node::open(agent, &way, None).await {
                     return tokio::io::copy_bidirectional(&mut client, &mut agent).await.map(drop);
                 }
             }

@@ -3,14 +3,14 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_door};
-use mtxfleet_connection::node;
+use mtxfleet_connection::node::{self, Way};
 use mtxfleet_wire::StreamName;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -137,16 +137,18 @@ impl Upstream {
             };
             (node, access)
         };
-        let pass = |rtsp: String| Pass { rtsp, login: access.credentials(), query: access.query.clone() };
-        // A name is looked up by who connects.
-        let Ok(address) = node.parse() else { return Ok(pass(node)) };
-        let (tls, told) = (nodes.has_tls(address), nodes.told(access.client));
-        if !tls && told.is_none() {
-            return Ok(pass(node));
-        }
-        let server = node::open(address, tls, told).await;
+        let pass =
+            |rtsp: String| Pass { rtsp, is_door: false, login: access.credentials(), query: access.query.clone() };
+        // An order has the name that a node says of itself.
+        let address = match node.parse() {
+            Ok(address) => Some(address),
+            Err(_) => tokio::net::lookup_host(&node).await?.next(),
+        };
+        let (way, told) = (nodes.way_to(address)?, nodes.told(access.client));
+        let Some(address) = address.filter(|_| way != Way::Plain || told.is_some()) else { return Ok(pass(node)) };
+        let server = node::open(address, &way, told).await;
         let door = open_door(server.inspect_err(|_| nodes.failed(address))?).await?;
-        Ok(pass(door.to_string()))
+        Ok(Pass { is_door: true, ..pass(door.to_string()) })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
@@ -162,6 +164,14 @@ impl Upstream {
 impl Entrance for Upstream {
     fn pass<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
         self.enter(node, apart).boxed()
+    }
+
+    fn viewer(&self) -> Option<(Pass, IpAddr)> {
+        let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
+        Some((
+            Pass { rtsp: String::new(), is_door: false, login: access.credentials(), query: access.query },
+            access.client.ip(),
+        ))
     }
 
     fn refused(&self, pass: &Pass) {

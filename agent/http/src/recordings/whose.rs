@@ -20,7 +20,7 @@ pub(super) fn peers(snapshot: &Snapshot) -> Vec<Peer> {
     let alive = others(snapshot).filter(|(member, _)| member.liveness != Liveness::Dead);
     let peer = |(member, facts): (&MemberView, &NodeFacts)| Peer {
         node: member.node.clone(),
-        http: facts.http.clone(),
+        http: facts.agent_url(),
         knows_agents: facts.knows_agents,
     };
     alive.map(peer).collect()

@@ -32,6 +32,33 @@ async fn from_one_address_a_few_wrong_logins_are_tried_and_the_next_waits() {
     assert_eq!(ask("10.0.0.1", "guessed").await, (false, 2));
 }
 
+#[tokio::test(start_paused = true)]
+async fn in_a_strict_fleet_a_workers_token_opens_what_its_login_may_watch() {
+    let hashed = mtxfleet_access::password::hash("anna's").expect("hashed");
+    let users = format!(
+        "access.balancers = [\"10.0.0.3\"]\n[[access.user]]\nname = \"anna\"\npassword = \"{hashed}\"\nwatch = [\"cam1\"]\n\
+         [[access.user]]\nnetworks = [\"10.9.0.0/16\"]\nwatch = [\"cam2\"]\n"
+    );
+    let lenient = Keys { doorman: Some(doorman(&users)), ..keys() };
+    let auth = auth::Auth::new(Keys { strict: Some(vec!["10.0.0.3".parse().expect("valid")]), ..lenient.clone() });
+    let opens = async |stream: &str, from: &str, more: &[(&'static str, &str)]| {
+        let mut headers = shows("Bearer worker");
+        headers.extend(
+            more.iter().map(|(name, value)| (header::HeaderName::from_static(name), value.parse().expect("text"))),
+        );
+        auth.recordings(&headers, from.parse().ok(), &StreamName::new(stream).expect("name")).await.is_ok()
+    };
+    let [right, wrong] = ["anna:anna's", "anna:guessed"].map(|login| format!("Basic {}", STANDARD.encode(login)));
+    assert!(opens("cam1", "10.0.0.1", &[("mtxfleet-login", &right)]).await);
+    assert!(!opens("cam2", "10.0.0.1", &[("mtxfleet-login", &right)]).await);
+    assert!(!opens("cam1", "10.0.0.1", &[("mtxfleet-login", &wrong)]).await && !opens("cam1", "10.0.0.1", &[]).await);
+    let elsewhere = [("x-forwarded-for", "10.9.0.1")];
+    assert!(opens("cam2", "10.9.0.1", &[]).await && opens("cam2", "10.0.0.3", &elsewhere).await);
+    assert!(!opens("cam2", "10.0.0.1", &elsewhere).await, "only a balancer is believed");
+    auth.replace_tokens(lenient);
+    assert!(opens("cam2", "10.0.0.1", &[]).await, "as in fleets of releases before");
+}
+
 #[test]
 fn two_tokens_are_good_at_once_until_the_old_one_is_taken_away() {
     let auth = auth::Auth::new(Keys { operators: vec!["old".to_owned(), "new".to_owned()], ..keys() });

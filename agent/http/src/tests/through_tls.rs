@@ -32,6 +32,17 @@ async fn get(address: SocketAddr, fingerprint: &str) -> std::io::Result<String> 
 }
 
 #[tokio::test]
+async fn the_plain_port_shows_the_fleets_certificate_to_who_begins_with_tls() {
+    let settings = tokens();
+    let fingerprint = settings.identity.fingerprint();
+    let api = api_with(settings, Limits::default()).await;
+    assert!(get(api.server.address(), &fingerprint).await.expect("answered").starts_with("HTTP/1.1 200"));
+    assert!(
+        reqwest::get(format!("http://{}/livez", api.server.address())).await.expect("answered").status().is_success()
+    );
+}
+
+#[tokio::test]
 async fn the_api_is_served_through_tls_and_a_renewed_certificate_is_shown_without_a_restart() {
     if find("openssl", "the HTTP API through TLS").is_none() {
         return;

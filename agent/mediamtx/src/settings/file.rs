@@ -3,12 +3,15 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use mediamtx_config::{Protocols, RtspEncryption, WebRtc};
+use mediamtx_config::{Protocols, WebRtc};
 use mtxfleet_settings::addresses::{host, path, socket};
 use mtxfleet_settings::section::Section;
 
 /// Port of WebRTC's media, as MediaMTX has it by default.
 const WEBRTC_MEDIA: u16 = 8189;
+
+/// The fleet's certificate and its key.
+pub const FLEET_PEM: &str = "fleet.pem";
 
 /// What is rendered for MediaMTX, beside what the fleet needs.
 #[derive(Debug, Clone)]
@@ -21,8 +24,12 @@ pub struct ServerFile {
     pub program: String,
     /// Where it listens for RTSP (all addresses, the port of `mediamtx.rtsp`).
     pub rtsp_listen: Option<SocketAddr>,
-    /// RTSP over TLS beside it (none).
-    pub rtsps: RtspEncryption,
+    /// And for RTSP over TLS (with `cluster.tls` the same address, and a port 232 lower: 8322).
+    pub rtsps: Option<SocketAddr>,
+    /// The operator's own for that (none: the fleet's).
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// Where the agent writes [`FLEET_PEM`]: beside `file`, or else beside its own.
+    pub fleet_pem: PathBuf,
     /// Distribution nodes only, both (none).
     pub hls: Option<SocketAddr>,
     pub webrtc: Option<WebRtc>,
@@ -56,17 +63,20 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
         section.refuse("own_settings", "is the file that the agent writes; put your own settings into another");
         return None;
     }
-    let shown = |file: PathBuf| file.display().to_string();
-    let rtsps = match (rtsps?, certificate?, certificate_key?) {
-        (None, None, None) => RtspEncryption::No,
-        (Some(address), Some(certificate), Some(key)) => {
-            RtspEncryption::Optional { address, key: shown(key), certificate: shown(certificate) }
-        }
+    let (rtsps, file) = (rtsps?, file?);
+    let certificate = match (rtsps, certificate?, certificate_key?) {
+        (Some(_), Some(certificate), Some(key)) => Some((certificate, key)),
+        (_, None, None) => None,
         _ => {
-            section.refuse("rtsps", "stands with certificate and certificate_key; write all three or none");
+            section.refuse(
+                "rtsps",
+                "a certificate of your own needs rtsps, certificate and certificate_key; write all three",
+            );
             return None;
         }
     };
+    let fleet_pem =
+        file.as_ref().map_or_else(|| section.folder().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
     let (webrtc_media, tcp, additional_hosts) = (webrtc_media?, webrtc_media_tcp?, webrtc_public?);
     let webrtc = webrtc?.map(|address| WebRtc {
         address,
@@ -75,11 +85,13 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
         additional_hosts,
     });
     Some(ServerFile {
-        file: file?,
+        file,
         own_settings: own_settings?,
         program: program?,
         rtsp_listen: rtsp_listen?,
         rtsps,
+        certificate,
+        fleet_pem: std::path::absolute(&fleet_pem).unwrap_or(fleet_pem),
         hls: hls?,
         webrtc,
         protocols: Protocols { rtmp: rtmp?, srt: srt?, moq: moq? },

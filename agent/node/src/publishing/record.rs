@@ -4,15 +4,18 @@
 use std::sync::Arc;
 
 use mtxfleet_drain::CameraMove;
-use mtxfleet_wire::{LoadReport, NodeState, UnixMillis};
+use mtxfleet_wire::{LoadReport, NodeState, NodeTls, Rtsps, UnixMillis};
 
 use crate::{Node, Now};
 
 impl Node {
     /// Once for each event, when that was taken in. What changes afterwards is noted by the functions below.
     pub fn note_me(&mut self, now: Now) {
-        let load = self.load(now);
+        let (load, tls) = (self.load(now), self.tls());
         let me = self.fleet.me_mut();
+        if let Some(facts) = &mut me.peer.facts {
+            facts.tls = tls;
+        }
         (me.peer.load, me.sampled_at) = (Some(load), self.server.looked.unwrap_or(now.mono));
         self.note_streams();
         self.note_drain(now);
@@ -81,6 +84,19 @@ impl Node {
             watch: self.verdict.names.watch(),
             sampled: UnixMillis(now.wall.0.saturating_sub(age.as_millis() as u64)),
         }
+    }
+
+    /// What MediaMTX is seen to do. RTSP has its plain port, too: so others leave TLS as soon as the setting does.
+    fn tls(&self) -> NodeTls {
+        let (facts, file) = (&self.settings.facts, &self.server.own_file);
+        let port = |address: &str| address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        // As others reach the plain port.
+        let shift =
+            port(&facts.rtsp).zip(port(&self.settings.own_rtsp)).map_or(0, |(far, near)| far.wrapping_sub(near));
+        let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some());
+        let rtsps = rtsps.map(|rtsps| Rtsps { port: rtsps.port.wrapping_add(shift), ..rtsps });
+        let tls = NodeTls { rtsps, players: file.players_by_tls, ..facts.tls.clone() };
+        if tls.is_none() { NodeTls::default() } else { tls }
     }
 
     /// Its state, whether it is protected, why it declines plans, and whether it leaves once another is there.

@@ -47,6 +47,14 @@ pub(super) fn notes(settings: &Settings, file: &OwnFile) -> Vec<String> {
              `rtspEncryption: optional`"
         ));
     }
+    // What waits is told below.
+    if settings.facts.tls.agent.is_some() && file.open.is_some() && file.rtsps.is_none() && file.word.text.is_empty() {
+        notes.push(
+            "streams and logins go to and from it in clear, in spite of cluster.tls: its file serves no RTSPS, or the agent cannot \
+             read that certificate; `mtxfleet render mediamtx` makes one that does"
+                .to_owned(),
+        );
+    }
     if role == Role::Ingestion && settings.records {
         notes.extend(file.recorded.as_ref().and_then(|at| unread(at, settings.recording_dir.as_deref())));
     }

@@ -34,6 +34,12 @@ pub struct OwnFile {
     pub lacks_fleet: bool,
     /// `rtspEncryption: strict`: its port for RTSP through TLS, as it has no other.
     pub tls_only_at: Option<u16>,
+    /// Where it serves RTSP through TLS, if the agent can read the certificate.
+    pub rtsps: Option<mtxfleet_wire::Rtsps>,
+    /// HLS, WHEP and RTMP speak nothing but TLS, with the fleet's certificate.
+    pub players_by_tls: bool,
+    /// `sourceFingerprint` of the path that asks the agent: the one certificate of owners that it trusts.
+    pub trusts: String,
     /// Where it records what workers can read, as `recordPath` has it; `None`: it does not say.
     pub recorded: Option<BTreeSet<String>>,
     /// MediaMTX runs in a zone whose time is not UTC, or was not in summer.

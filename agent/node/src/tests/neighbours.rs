@@ -124,7 +124,14 @@ fn the_resolver_learns_owners_from_gossip_and_never_this_node() {
     let mut owner = peer("i1", Role::Ingestion);
     owner.streams = [stream("cam1", true, &[])].into();
     let expected = |tls| {
-        let owner = StreamOwner { node: id("i1"), rtsp: "i1:8554".to_owned(), tls, dead: false };
+        let owner = StreamOwner {
+            node: id("i1"),
+            rtsp: "i1:8554".to_owned(),
+            tls,
+            rtsps: None,
+            is_trusted: false,
+            dead: false,
+        };
         Effect::Owners(vec![(StreamName::new("cam1").expect("valid"), owner)])
     };
     let effects = world.apply(Event::Peers(vec![owner.clone()]));

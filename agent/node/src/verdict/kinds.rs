@@ -147,7 +147,7 @@ kinds! {
         "redis-cli -u URL --latency, with registry.url";
     BALANCER_SILENT = "balancer_silent", Warning, 5,
         "A load balancer does not ask this node, as it did or should: it hears of no drain, and may send nobody here.",
-        "on the balancer: systemctl status mtxfleet-balancer";
+        "on the balancer: systemctl status mtxfleet-lb mtxfleet-balancer";
     CLIENTS_HIDDEN = "clients_hidden", Warning, 0,
         "A load balancer has an address from which a user of [access] may come: so may everybody behind it.",
         "on every node: systemctl restart mtxfleet, with NAME in access.balancers";

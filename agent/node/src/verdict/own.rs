@@ -60,6 +60,11 @@ pub fn findings(
             .then(|| kinds::BALANCER_SILENT.found(me, format!("nothing comes from {}", silent.join(", ")))),
     );
     found.extend(surroundings.iter().cloned());
+    let is_there = |name: &str| {
+        let mut streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
+        streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
+    };
+    found.extend(view.server.refused.findings(me, is_there));
     found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
     found.extend(
         drain

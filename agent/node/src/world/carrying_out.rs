@@ -25,6 +25,7 @@ impl World {
 
     fn carry_out_one(&mut self, node: &NodeId, effect: Effect) {
         match effect {
+            Effect::PublishFacts(facts) => self.say(node, |peer| peer.facts = Some(*facts)),
             Effect::PublishLoad(load) => self.say_load(node, load),
             Effect::PublishStreams(streams) => self.say(node, |peer| peer.streams = streams),
             Effect::PublishDrain(drain) => self.say(node, |peer| peer.drain = drain),

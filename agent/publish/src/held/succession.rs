@@ -34,7 +34,8 @@ struct Told {
 
 impl Held {
     pub(super) fn call_successor(&mut self, tries: u32) {
-        if file(&self.camera).is_some() {
+        // What goes through TLS, at either end, stays here.
+        if file(&self.camera).is_some() && self.legs.iter().all(|(leg, _)| file(&leg.connection.socket).is_some()) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move { (0, Done::Called(successor.call(&Errand::Camera, tries).await, tries)) });
         }

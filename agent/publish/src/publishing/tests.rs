@@ -18,7 +18,7 @@ const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\
 impl Node {
     pub(crate) fn example(number: usize, rtsp: SocketAddr) -> Self {
         let id = NodeId::new(format!("ingest-{number}")).unwrap();
-        Self { id, rtsp, tls: false, weight: 100.0, is_open: true, is_alive: true }
+        Self { id, rtsp, way: Way::Plain, weight: 100.0, is_open: true, is_alive: true }
     }
 }
 

@@ -238,7 +238,8 @@ fn numbers(came: &[Came]) -> Vec<(u32, u64)> {
 
 fn source(owner: &watch::Sender<Option<Owner>>, max_streams: usize) -> Source {
     let owner = owner.subscribe();
-    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, max_streams };
+    let config =
+        SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, entrance: None, max_streams };
     Source::new(config, Box::new(move |_| Some(owner.clone())))
 }
 
@@ -322,7 +323,8 @@ async fn an_owner_that_dies_is_replaced_by_the_next_and_the_reader_stays() {
 
 #[tokio::test]
 async fn a_stream_that_nobody_may_be_asked_for_is_not_found() {
-    let config = SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, max_streams: 1 };
+    let config =
+        SourceConfig { node: NodeId::new("d1").expect("valid"), credentials: None, entrance: None, max_streams: 1 };
     let source = Source::new(config, Box::new(|_| None));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let at = listener.local_addr().expect("bound");

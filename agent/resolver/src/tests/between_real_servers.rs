@@ -1,7 +1,7 @@
 use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
-use mtxfleet_node::server::sample::{ServerSample, SessionState};
+use mtxfleet_node::server::sample::{Protocol, ServerSample, SessionState};
 use mtxfleet_platform::clock::Clock;
-use mtxfleet_testing::real_server::{RealServer, find};
+use mtxfleet_testing::real_server::{RealServer, find, free_address};
 
 use super::*;
 
@@ -20,10 +20,16 @@ impl Site {
     }
 
     async fn with(resolver: Resolver, what: &str) -> Option<Self> {
+        Self::of(resolver, what, "", "").await
+    }
+
+    /// With more settings of the ingestion server, and the certificate that the other trusts.
+    async fn of(resolver: Resolver, what: &str, more: &str, trusts: &str) -> Option<Self> {
         find("ffmpeg", what)?;
-        let ingestion = RealServer::start(what, "paths:\n  all_others:\n").await?;
+        let ingestion = RealServer::start(what, &format!("{more}paths:\n  all_others:\n")).await?;
         let paths = format!(
-            "paths:\n  '~^(.+)$':\n    source: rtsp://{}/$G1\n    sourceOnDemand: yes\n    rtspTransport: tcp\n",
+            "paths:\n  '~^(.+)$':\n    source: rtsp://{}/$G1\n    sourceOnDemand: yes\n    rtspTransport: tcp\n    \
+             sourceFingerprint: '{trusts}'\n",
             resolver.local_addr()
         );
         let distribution = RealServer::start(what, &paths).await?;
@@ -64,6 +70,35 @@ async fn a_reader_gets_media_from_the_owner_over_the_redirect() {
     let sample = site.sample(&site.ingestion).await;
     let pull = sample.sessions.iter().find(|s| s.state == SessionState::Read).unwrap();
     assert_eq!(pull.query, "pull=d1");
+}
+
+/// While the cluster's key is replaced, the two servers have different certificates.
+#[tokio::test]
+async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certificate_and_never_with_another_one() {
+    let (what, folder) = ("TLS between nodes", tempfile::tempdir().unwrap());
+    let [shown, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
+    let (pem, at) = (folder.path().join("fleet.pem").display().to_string(), free_address());
+    std::fs::write(&pem, shown.secret_pem()).unwrap();
+    let tls = format!("rtspEncryption: optional\nrtspsAddress: {at}\nrtspServerKey: {pem}\nrtspServerCert: {pem}\n");
+    let Some(site) = Site::of(start(|_| {}).await, what, &tls, &shown.fingerprint()).await else { return };
+    let streams = [("trusted", &shown, true), ("carried", &shown, false), ("forged", &other, false)];
+    let _cameras = streams.map(|(stream, ..)| site.ingestion.publish(stream));
+    let owners = streams.map(|(stream, vouched, is_trusted)| {
+        let (stream, owner) = owner(stream, "i1", &site.ingestion.rtsp.to_string());
+        let rtsps = Some(mtxfleet_wire::Rtsps { port: at.port(), fingerprint: vouched.fingerprint() });
+        (stream, StreamOwner { rtsps, is_trusted, ..owner })
+    });
+    site.resolver.set_owners(owners.into());
+    let mut readers = Vec::new();
+    for (stream, ..) in streams {
+        site.is_published(stream).await;
+        readers.push(site.distribution.read(stream));
+    }
+    wait_for("media", async || site.is_read("trusted").await && site.is_read("carried").await).await;
+    wait_for("the last reader to be refused", async || readers[2].has_ended()).await;
+    let sessions = site.sample(&site.ingestion).await.sessions;
+    let pulls: Vec<_> = sessions.iter().filter(|s| s.state == SessionState::Read).map(|s| s.protocol).collect();
+    assert_eq!(pulls, [Protocol::Rtsps; 2]);
 }
 
 #[tokio::test]

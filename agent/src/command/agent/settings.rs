@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use mediamtx_config::{Need, RtspEncryption};
-use mtxfleet_wire::{NodeFacts, Role, RunId, SCHEMA, Terms, UnixMillis};
+use mediamtx_config::Need;
+use mtxfleet_tls::Identity;
+use mtxfleet_wire::{NodeFacts, NodeTls, Role, RunId, SCHEMA, Terms, UnixMillis};
 
-use crate::config::{Access, Config};
+use crate::config::{Access, ClusterTls, Config};
 use crate::edge::server_file::compose;
 use crate::node::Settings;
 use crate::node::sizing::controls::SavedControls;
@@ -30,6 +31,18 @@ pub(super) fn facts(config: &Config, path: &Path, gossip: SocketAddr, started: U
         knows_agents: true,
         unit: unit(path),
         config: config_file(path),
+        tls: tls(config),
+    }
+}
+
+/// The node adds what its MediaMTX is seen to do.
+fn tls(config: &Config) -> NodeTls {
+    let (agent, server) =
+        (Identity::of(&config.cluster.key.agent_seed()), Identity::of(&config.cluster.key.server_seed()));
+    NodeTls {
+        agent: (config.cluster.tls != ClusterTls::Off).then(|| agent.fingerprint()),
+        pem: agent.certificate_pem() + &server.certificate_pem(),
+        ..NodeTls::default()
     }
 }
 
@@ -49,7 +62,7 @@ fn unit(path: &Path) -> String {
 pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, controls: SavedControls) -> Settings {
     Settings {
         id: config.node.id.clone(),
-        facts,
+        facts: NodeFacts { tls: tls(config), ..facts },
         capacity: config.mediamtx.capacity,
         minimum: config.cluster.minimum(config.node.role),
         anonymous_rtsp: config.mediamtx.rtsp_readers,
@@ -99,18 +112,14 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
 /// What this agent and its MediaMTX show to whoever comes through TLS, often the same.
 pub(super) fn certificate_files(config: &Config) -> BTreeSet<PathBuf> {
     let api = config.http.tls.as_ref().map(|(_, files)| files.certificate.clone());
-    let rtsps = match &config.mediamtx.rendered.rtsps {
-        RtspEncryption::No => None,
-        RtspEncryption::Optional { certificate, .. } | RtspEncryption::Strict { certificate, .. } => {
-            Some(PathBuf::from(certificate))
-        }
-    };
+    let rendered = &config.mediamtx.rendered;
+    let rtsps = rendered.certificate.clone().map(|(certificate, _)| certificate);
     let file = compose(config).map(|composed| composed.document.needs()).unwrap_or_default();
     let of_file = file.into_iter().filter_map(|need| match need {
         Need::Certificate { certificate, .. } => Some(PathBuf::from(certificate)),
         Need::Tcp(_) | Need::Udp(_) => None,
     });
-    api.into_iter().chain(rtsps).chain(of_file).collect()
+    api.into_iter().chain(rtsps).chain(of_file).filter(|file| *file != rendered.fleet_pem).collect()
 }
 
 #[cfg(test)]

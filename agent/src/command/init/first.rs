@@ -30,6 +30,10 @@ impl First {
             return Ok(Self { text, logins: Vec::new(), open });
         }
         let mut document = DocumentMut::new();
+        if own.get("cluster.starts_strict").and_then(|strict| strict.as_bool()) == Some(true) {
+            document["cluster"] = toml_edit::table();
+            document["cluster"]["strict"] = value(true);
+        }
         document["http"] = toml_edit::table();
         for token in ["token", "worker_token"] {
             let stands = |key: String| own.get(&key).is_some();

@@ -67,13 +67,26 @@ pub(super) fn write(folder: &Path, files: &[File]) -> anyhow::Result<Vec<PathBuf
             new.push(path);
             continue;
         }
-        match take_over(folder, file, &path) {
-            // A container may have it from outside.
-            Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
-            done => done.with_context(|| format!("{} cannot be given to its readers", path.display()))?,
-        }
+        give_to_readers(folder, file)?;
     }
     Ok(new)
+}
+
+/// Secrets that root has copied here become the agent's, with whose rights the rest is done.
+pub(super) fn hand_over(folder: &Path, names: impl Iterator<Item = &'static str>) -> anyhow::Result<()> {
+    for name in names.filter(|name| folder.join(name).is_file()) {
+        give_to_readers(folder, &File { name, text: String::new(), readers: Readers::Owner })?;
+    }
+    Ok(())
+}
+
+fn give_to_readers(folder: &Path, file: &File) -> anyhow::Result<()> {
+    let path = folder.join(file.name);
+    match take_over(folder, file, &path) {
+        // A container may have it from outside.
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => Ok(()),
+        done => done.with_context(|| format!("{} cannot be given to its readers", path.display())),
+    }
 }
 
 /// A new folder belongs to whom the one around it does.

@@ -43,6 +43,7 @@ impl Invite {
     /// # Errors
     /// When the configuration cannot be read, or is wrong.
     pub async fn run(self) -> anyhow::Result<()> {
+        crate::command::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
         let agent = Some(format!("http://{}", local::near(config.http.listen)));
         let api = Api::new(&Access { agent, token_file: None })?;

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use crate::command::account::as_owner_of;
 use crate::config::{Config, http_of};
 
 const CONFIG: &str = "/etc/mtxfleet/agent.toml";
 
 /// Address and token of this machine's agent, which goes on while its file is refused. Where this user may read none, the
 /// address that an agent listens on by itself.
-#[must_use]
-pub fn access() -> (String, Option<String>) {
-    access_by(Path::new(CONFIG))
+pub fn access() -> anyhow::Result<(String, Option<String>)> {
+    as_owner_of(Path::new(CONFIG), || Ok(access_by(Path::new(CONFIG))))
 }
 
 fn access_by(config: &Path) -> (String, Option<String>) {

@@ -334,6 +334,8 @@ fn settings_of_template() -> String {
         ("${AWS::StackName}", "berlin"),
         ("${AWS::Region}", "eu-central-1"),
         ("${AWS::URLSuffix}", "amazonaws.com"),
+        ("${Strict}", "true"),
+        ("${Tls}", "tls = \"all\""),
         ("${Archive}", "berlin-archive"),
         ("${Ingestion}", "15"),
         ("${IngestionMin}", "3"),
@@ -361,5 +363,6 @@ fn the_template_for_aws_makes_nodes_of_both_roles() {
         // For the balancers that readers may come by.
         let served = &config.mediamtx.rendered;
         assert!(served.file.is_some() && served.hls.is_some() && served.webrtc.is_some());
+        assert!(config.cluster.strict && to.join("fleet.pem").exists());
     }
 }

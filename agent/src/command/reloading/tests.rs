@@ -35,6 +35,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     let (reloads, orders) = mpsc::channel(1);
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], 0).into(),
+        identity: mtxfleet_tls::Identity::of(&[1; 32]),
         tls: None,
         keys: doors::keys(&running, None),
         playback: PlaybackSettings {
@@ -42,7 +43,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
             folder: None,
             archive: None,
             credentials: running.cluster.key.fleet_credentials(),
-            colleague: Colleague { token: String::new(), before: None },
+            colleague: Colleague { token: String::new(), before: None, certificates: Vec::new() },
             fetched: Arc::default(),
         },
         workers: None,

@@ -33,11 +33,12 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         folder: None,
         archive: None,
         credentials: Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
-        colleague: Colleague { token: "agent".to_owned(), before: None },
+        colleague: Colleague { token: "agent".to_owned(), before: None, certificates: Vec::new() },
         fetched: Arc::default(),
     };
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], 0).into(),
+        identity: mtxfleet_tls::Identity::of(&[1; 32]),
         tls: None,
         keys: Keys { operators: vec!["secret".to_owned()], ..Keys::default() },
         playback,
@@ -59,7 +60,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         events: Vec::new(),
     };
     metrics.register_collector(Webhooks::start(vec![hook]).expect("starts").collector());
-    let read = |root: &Section<'_>| access::settings::access(&root.table("access"));
+    let read = |root: &Section<'_>| access::settings::access(&root.table("access"), false);
     let access = section::read("[[access.user]]\nwatch = [\"*\"]\n", "agent.toml", read).expect("good");
     let doorman = Arc::new(Doorman::new(access.as_ref(), Vec::new()).expect("made"));
     metrics.register_collector(doorman.collector());

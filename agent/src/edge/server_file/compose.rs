@@ -3,12 +3,22 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
-use mediamtx_config::{Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording};
+use mediamtx_config::{
+    Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording, RtspEncryption,
+};
+use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, text_of};
 use url::Url;
 
-use crate::config::{Access, ClusterKey, Config};
+use crate::config::{Access, ClusterKey, ClusterTls, Config};
 use crate::edge::mediamtx::{Credentials, KEPT_AT_MOST};
+
+/// With TLS MediaMTX leaves so many bytes of each packet free for SRTP. They are given back, or a node with TLS would split and renumber
+/// the packets of one without.
+const TAG: u16 = 10;
+
+/// As 8322 is below 8554.
+const RTSPS_BELOW: u16 = 232;
 
 #[derive(Debug, Clone)]
 pub struct Composed {
@@ -47,17 +57,21 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         let fleet = key.fleet_credentials();
         Credential::new(fleet.user, fleet.password)
     };
-    let fleet = FleetWide {
-        next_credential: config.cluster.next_key.as_ref().map(credential),
-        rtsp_encryption: rendered.rtsps.clone(),
-        ..FleetWide::new(credential(&config.cluster.key))
-    };
     let api = local_address(&mediamtx.api, "mediamtx.api")?;
     let metrics = local_address(&mediamtx.metrics, "mediamtx.metrics")?;
     // Others come by the protocol of the address that they are told.
     let has_ipv6 = config.node.advertise.parse::<Ipv6Addr>().is_ok();
     let any = if has_ipv6 { IpAddr::from(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
     let rtsp = rendered.rtsp_listen.unwrap_or((any, mediamtx.rtsp_port()).into());
+    let has_tls = config.cluster.tls != ClusterTls::Off;
+    let usual = FleetWide::new(credential(&config.cluster.key));
+    let fleet = FleetWide {
+        next_credential: config.cluster.next_key.as_ref().map(credential),
+        rtsp_encryption: rtsps(config, rtsp),
+        udp_max_payload_size: usual.udp_max_payload_size + if has_tls { TAG } else { 0 },
+        players_pem: (config.cluster.tls == ClusterTls::All).then(|| rendered.fleet_pem.display().to_string()),
+        ..usual
+    };
     let auth = config.access.as_ref().map(|access| access.auth(config.node.role));
     let trusted_proxies = config.access.iter().flat_map(|access| &access.balancers).map(ToString::to_string).collect();
     let protocols = rendered.protocols;
@@ -77,7 +91,10 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         }
         Role::Distribution => {
             let server = DistributionServer::new(fleet, config.node.id.as_str(), config.resolver.listen);
-            let server = DistributionServer { anonymous_loopback_api, ..server };
+            let trusts = has_tls.then(|| Identity::of(&config.cluster.key.server_seed()).fingerprint());
+            let origins = config.access.as_ref().and_then(|access| access.origins.clone());
+            let origins = origins.or_else(|| config.cluster.strict.then(Vec::new));
+            let server = DistributionServer { anonymous_loopback_api, trusts, origins, ..server };
             let auth = auth.unwrap_or(server.auth.clone());
             let believes_all = !config.access.as_ref().is_some_and(judges_addresses);
             let hls = rendered.hls.map(|address| Hls { believes_all, ..Hls::new(address) });
@@ -87,6 +104,18 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         }
     };
     Ok(document?)
+}
+
+/// Never `strict`: workers and cameras speak plain RTSP.
+fn rtsps(config: &Config, rtsp: SocketAddr) -> RtspEncryption {
+    let rendered = &config.mediamtx.rendered;
+    let (certificate, key) = match &rendered.certificate {
+        Some((certificate, key)) => (certificate, key),
+        None if config.cluster.tls == ClusterTls::Off => return RtspEncryption::No,
+        None => (&rendered.fleet_pem, &rendered.fleet_pem),
+    };
+    let address = rendered.rtsps.unwrap_or_else(|| (rtsp.ip(), rtsp.port().wrapping_sub(RTSPS_BELOW)).into());
+    RtspEncryption::Optional { address, key: key.display().to_string(), certificate: certificate.display().to_string() }
 }
 
 /// Whether somebody may watch from one address and not from another.
@@ -126,6 +155,52 @@ mod tests {
         assert_eq!(user(&format!("name = \"a\"\npassword = \"{hash}\"\n")), all);
         assert_eq!(user("networks = [\"10.1.0.0/16\"]\n"), "-\"10.0.0.3/32\"");
         assert_eq!(believed("[access]\nhttp = \"https://login.example/mediamtx\"\n"), "[]");
+    }
+
+    fn distribution(cluster: &str, more: &str) -> Result<String, String> {
+        let text = format!(
+            "node = {{ id = \"d\", role = \"distribution\", advertise = \"10.0.0.7\" }}\n\
+             cluster = {{ name = \"a\", key = \"{}\"{cluster} }}\nmediamtx = {{ hls = \"0.0.0.0:8888\", rtmp = \"0.0.0.0:1935\" }}\n{more}",
+            "0f".repeat(32)
+        );
+        let config = Config::parse(&text, "/etc/mtxfleet/agent.toml").map_err(|errors| errors.to_string())?;
+        Ok(compose(&config).expect("good").document.to_string().split_whitespace().collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn a_strict_fleet_has_tls_and_packets_as_large_as_without_and_an_older_one_stays_as_it_is() {
+        let has = |cluster: &str, line: &str| distribution(cluster, "").expect("good").contains(line);
+        let pinned = format!(
+            "sourceFingerprint: \"{}\"",
+            Identity::of(&ClusterKey::new([0x0f; 32]).server_seed()).fingerprint()
+        );
+        let tls =
+            ["rtspsAddress: \"0.0.0.0:8322\"", "rtspServerKey: \"/etc/mtxfleet/fleet.pem\"", "Size: 1462", &pinned];
+        for line in tls {
+            assert!(has(", starts_strict = true", line) && has(", tls = \"on\"", line), "{line}");
+            for off in ["", ", strict = true, tls = \"off\"", ", starts_strict = true, strict = false"] {
+                assert!(!has(off, line), "{line} in spite of {off}");
+            }
+        }
+        for line in ["hlsEncryption: true", "rtmpEncryption: \"strict\"", "rtmpsAddress: \"0.0.0.0:1935\""] {
+            assert!(has(", tls = \"all\"", line) && !has(", strict = true", line), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_strict_fleet_plays_in_pages_of_sites_that_are_named_and_asks_others_by_https() {
+        let strict = |access: &str| distribution(", strict = true", &format!("[access]\nopen = false\n{access}"));
+        assert!(strict("").expect("good").contains("hlsAllowOrigins: []"));
+        assert!(!distribution("", "").expect("good").contains("hlsAllowOrigins"));
+        let named = strict("origins = [\"https://app.example/\"]").expect("good");
+        assert!(named.contains("hlsAllowOrigins: - \"https://app.example\""), "{named}");
+        assert!(strict("origins = [\"app.example\"]").is_err());
+        for key in ["http", "jwks"] {
+            let line = |url: &str| format!("{key} = \"{url}\"\n");
+            assert!(strict(&line("http://login.example/")).is_err_and(|why| why.contains("https://")));
+            assert!(strict(&line("https://login.example/")).is_ok() && strict(&line("http://127.0.0.1:9000/")).is_ok());
+            assert!(distribution("", &format!("[access]\n{}", line("http://login.example/"))).is_ok());
+        }
     }
 
     #[test]

@@ -61,3 +61,21 @@ pub fn texts(state_dir: &Path, folder: &Path, cluster: &Cluster) -> Vec<String> 
     let texts = saved.history.versions().map(|version| version.text.clone());
     texts.chain(saved.none.then(String::new)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn settings_that_a_release_has_stored_open_with_their_history_for_their_fleet_alone() {
+        let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/data/released/settings");
+        let read = |key: &str| {
+            let node = "node = { id = \"i-1\", role = \"ingestion\", advertise = \"10.0.0.7\" }";
+            let text = format!("{node}\ncluster = {{ name = \"fleet\", key = \"{}\" }}", key.repeat(32));
+            texts(&stored, &stored, &Config::parse(&text, "agent.toml").expect("good").cluster)
+        };
+        let was = |open: bool| format!("[http]\ntoken = \"operator-operator\"\n\n[access]\nopen = {open}\n");
+        assert_eq!((read("0f"), read("1e")), (vec![was(true), was(false)], Vec::new()));
+    }
+}

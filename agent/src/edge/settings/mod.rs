@@ -125,7 +125,7 @@ impl Keeper {
                 let (client, colleague) = (self.client.clone(), self.colleague.clone());
                 let keys: Vec<ClusterKey> = self.cluster.good_keys().copied().collect();
                 let (from, has, heard) = (member.node.clone(), self.saved.history.ids(), heard_in.clone());
-                let http = member.facts.as_ref().map(|facts| facts.http.clone()).unwrap_or_default();
+                let http = member.facts.as_ref().map(mtxfleet_wire::NodeFacts::agent_url).unwrap_or_default();
                 tokio::spawn(async move {
                     let versions = exchange::ask(&client, &colleague, &keys, &http, has).await;
                     let _ = heard.send(Heard { from, known, versions }).await;

@@ -37,6 +37,7 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
     use Words::{Line, Often};
     let line = |text: &str| Line(text.to_owned());
     match effect {
+        Effect::PublishFacts(facts) => ("PublishFacts", news(format!("{:?}", facts.tls))),
         Effect::PublishLoad(report) => ("PublishLoad", load(report)),
         Effect::PublishStreams(reports) => ("PublishStreams", Words::Streams(streams(reports))),
         Effect::PublishDrain(report) => ("PublishDrain", news(report.as_ref().map_or("none".to_owned(), drain))),

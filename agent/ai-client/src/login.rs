@@ -1,0 +1,31 @@
+//! Recordings are asked for with the worker's token. In a strict fleet that opens what the worker's login may watch, and no more.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mtxfleet_wire::{LOGIN_HEADER, QUERY_HEADER};
+use reqwest::{RequestBuilder, Response};
+
+use crate::config::{Credentials, Settings};
+
+/// The login is shown once an agent has asked for it: the way to agents may be in clear where that to streams is not.
+pub(crate) async fn send(settings: &Settings, request: RequestBuilder) -> reqwest::Result<Response> {
+    let Some(token) = settings.token() else { return request.send().await };
+    let request = request.bearer_auth(token);
+    if let Some(without) = request.try_clone().filter(|_| !settings.shows_login.load(Relaxed)) {
+        let answer = without.header(LOGIN_HEADER, "").send().await?;
+        if !answer.headers().contains_key(LOGIN_HEADER) {
+            return Ok(answer);
+        }
+        settings.shows_login.store(true, Relaxed);
+    }
+    let (request, login) = match settings.entrance.as_ref().and_then(|entrance| entrance.viewer()) {
+        Some((pass, from)) => {
+            (request.header(QUERY_HEADER, pass.query).header("x-forwarded-for", from.to_string()), pass.login)
+        }
+        None => (request, settings.login()),
+    };
+    let basic = |Credentials { user, password }| format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+    request.header(LOGIN_HEADER, login.map(basic).unwrap_or_default()).send().await
+}

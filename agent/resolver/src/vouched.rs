@@ -1,0 +1,37 @@
+//! An owner that is read through TLS, with the certificate that gossip names.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mtxfleet_ai_client::{Tls, Trust, open_door};
+use mtxfleet_node::effect::StreamOwner;
+use tokio::net::TcpStream;
+
+/// A machine that is gone refuses nobody.
+const CONNECT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct Vouched {
+    /// `host:port`.
+    pub address: String,
+    fingerprint: String,
+}
+
+impl Vouched {
+    pub(super) fn of(owner: &StreamOwner) -> Option<Self> {
+        let ((host, _), rtsps) = owner.rtsp.rsplit_once(':').zip(owner.rtsps.as_ref())?;
+        Some(Self { address: format!("{host}:{}", rtsps.port), fingerprint: rtsps.fingerprint.clone() })
+    }
+
+    pub(super) fn tls(&self) -> io::Result<Tls> {
+        Tls::new(&Trust::Certificate(self.fingerprint.clone()), "localhost").map_err(io::Error::other)
+    }
+
+    /// A port of this machine that carries one plain connection there.
+    pub(super) async fn door(&self) -> io::Result<SocketAddr> {
+        let server = tokio::time::timeout(CONNECT, TcpStream::connect(&self.address)).await??;
+        server.set_nodelay(true)?;
+        open_door(self.tls()?.wrap(server).await?).await
+    }
+}

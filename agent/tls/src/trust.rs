@@ -1,0 +1,107 @@
+//! Whom a client takes for the server that it means.
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls_platform_verifier::Verifier;
+
+static RING: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
+
+/// Read when they are first needed: a small container has none.
+static AUTHORITIES: LazyLock<Result<Verifier, Error>> = LazyLock::new(|| Verifier::new(Arc::clone(&RING)));
+
+/// Who shows a certificate must also have its key, as ever.
+#[derive(Debug, Clone)]
+pub enum Trusted {
+    Anybody,
+    /// The certificate with this [`fingerprint`](crate::fingerprint), whatever names it has.
+    Only(String),
+    /// These, and what the machine's authorities vouch for.
+    Also(Vec<String>),
+}
+
+#[must_use]
+pub fn trusting(trusted: Trusted) -> ClientConfig {
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&RING)).with_safe_default_protocol_versions();
+    let builder = builder.expect("ring has them").dangerous();
+    builder.with_custom_certificate_verifier(Arc::new(trusted)).with_no_client_auth()
+}
+
+impl ServerCertVerifier for Trusted {
+    fn verify_server_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let fingerprint = crate::fingerprint(shown);
+        match self {
+            Self::Only(trusted) if *trusted != fingerprint => {
+                Err(Error::General("the server has another certificate than the one that is trusted".to_owned()))
+            }
+            Self::Also(trusted) if !trusted.contains(&fingerprint) => {
+                AUTHORITIES.as_ref().map_err(Clone::clone)?.verify_server_cert(shown, intermediates, name, ocsp, now)
+            }
+            _ => Ok(ServerCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &RING.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &RING.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        RING.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{ClientConnection, Connection, ServerConnection};
+
+    use super::*;
+    use crate::Identity;
+
+    fn greets(trusted: Trusted, server: &Identity) -> bool {
+        let client = ClientConnection::new(Arc::new(trusting(trusted)), "localhost".try_into().unwrap()).unwrap();
+        let mut ends = [Connection::from(client), ServerConnection::new(server.server()).unwrap().into()];
+        while ends.iter().any(|end| end.is_handshaking()) {
+            let mut sent = Vec::new();
+            ends[0].write_tls(&mut sent).unwrap();
+            assert!(ends[1].read_tls(&mut &sent[..]).unwrap() > 0, "they wait for each other");
+            if ends[1].process_new_packets().is_err() {
+                return false;
+            }
+            ends.reverse();
+        }
+        true
+    }
+
+    #[test]
+    fn a_server_of_another_fleet_is_not_taken_for_one_of_ours() {
+        let (ours, other) = (Identity::of(&[1; 32]), Identity::of(&[2; 32]));
+        for trusted in [Trusted::Only(ours.fingerprint()), Trusted::Also(vec![ours.fingerprint()])] {
+            assert!(greets(trusted.clone(), &ours) && !greets(trusted.clone(), &other), "{trusted:?}");
+        }
+        assert!(greets(Trusted::Anybody, &other));
+    }
+}

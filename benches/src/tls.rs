@@ -1,0 +1,57 @@
+//! What `cluster.tls` costs: two fleets side by side, each with 20 cameras that publish through its balancer and are watched through it.
+//! So each stream goes through TLS three times: to its ingestion node, to a distribution node, and back to the balancer.
+//!
+//! Needs MediaMTX itself. `MTXFLEET_BENCH_SECONDS` sets how long they are measured (20).
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use mtxfleet_tests::lab::Lab;
+use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::lab::node::Settings;
+use mtxfleet_tests::odd_camera::Habit;
+use mtxfleet_tests::server_binary;
+use mtxfleet_wire::NodeId;
+
+use crate::figure::{Figure, cpu_seconds, number};
+use crate::relay::readers::Watching;
+use crate::viewers::{SETTLED, cameras, viewers};
+
+const CAMERAS: usize = 20;
+const PARTS: [&str; 3] = ["the ingestion node's MediaMTX", "the distribution node's MediaMTX", "the balancer"];
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+pub async fn run() -> Result<()> {
+    let measure_for = Duration::from_secs(number("MTXFLEET_BENCH_SECONDS", 20)? as u64);
+    let Ok(server) = tokio::task::spawn_blocking(server_binary::find_real).await?? else {
+        eprintln!("NOT MEASURED without MediaMTX");
+        return Ok(());
+    };
+    let (mut fleets, mut watching, mut pids) = (Vec::new(), Vec::new(), Vec::new());
+    for tls in ["on", "off"] {
+        let settings = Settings { tls: Some(tls), ..Settings::default() };
+        let lab = Lab::builder().distribution(1).redis(None).settings(settings).server(server.clone()).start().await?;
+        let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
+        let balancer = FleetBalancer::start("lb-1", &lab, &nodes).await?;
+        let cameras = cameras(balancer.ingest, "cam", CAMERAS, Habit::LargePictures).await?;
+        watching.extend(viewers(balancer.live, "cam", CAMERAS, 1).await?);
+        pids.extend(lab.nodes.iter().map(|node| node.server.process.pid()).chain([balancer.rtsp_pid()?]));
+        fleets.push((cameras, balancer, lab));
+    }
+    tokio::time::sleep(SETTLED).await;
+    let spent = || pids.iter().map(|pid| cpu_seconds(*pid)).collect::<Result<Vec<f64>>>();
+    let (before, had, began) = (spent()?, watching.iter().map(Watching::bytes).collect::<Vec<_>>(), Instant::now());
+    tokio::time::sleep(measure_for).await;
+    let (after, took) = (spent()?, began.elapsed().as_secs_f64());
+    let got: Vec<u64> = watching.iter().zip(had).map(|(viewer, had)| viewer.bytes() - had).collect();
+    let most = got.iter().max().copied().unwrap_or_default();
+    ensure!(got.iter().all(|got| *got > most / 10 * 9), "the work was not done: {got:?}");
+    let percent = |at: usize| (after[at] - before[at]) / took * 100.0;
+    for (at, part) in PARTS.into_iter().enumerate() {
+        let what = format!("CPU of {part} with TLS between machines, {CAMERAS} cameras of 2 Mbit/s");
+        Figure::new(what, percent(at), "% of a core", "known")
+            .beside("without, same run", percent(at + PARTS.len()))
+            .print();
+    }
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Somebody listens to all that the machines of a strict fleet send each other, while it works, drains and crashes.
+
+use std::collections::HashSet;
+
+use base64::engine::general_purpose::STANDARD;
+use mtxfleet_tests::lab::capture::Capture;
+use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
+use mtxfleet_tests::lab::operator;
+
+use super::*;
+
+/// Bytes by which a piece of a picture is known again.
+const PIECE: usize = 24;
+
+/// `tls` is `all` where the server has HLS and WebRTC.
+pub async fn nothing_secret_is_heard(server: ServerBinary, tls: &'static str) -> Result<()> {
+    let _turn = lab::turn_alone().await;
+    let settings = Settings { more: access("")?, relaying: vec!["dist-2"], tls: Some(tls), ..Settings::demo() };
+    let lab = Lab::builder().ingestion(2).settings(settings).server(server);
+    let mut lab = if tls == "all" { lab.web().common_ports() } else { lab }.start().await?;
+    let nodes: Vec<NodeId> = lab.nodes.iter().map(|node| node.id.clone()).collect();
+    let agents = Loopback::next().port()?;
+    let balancer = FleetBalancer::start_with("lb-1", &lab, &nodes, &["--agents-bind", &agents.to_string()]).await?;
+    let mut addresses = vec![balancer.ingest];
+    for node in &lab.nodes {
+        let at = node.server.at;
+        let gossip = node.agent.member().await?.facts.context("it has some")?.gossip.parse()?;
+        addresses.extend([at.rtsp, at.rtsps, node.agent.http, node.agent_check, gossip]);
+        addresses.extend(at.web.iter().flat_map(|web| [web.hls, web.whep]));
+    }
+    let capture = match Capture::start(addresses) {
+        Ok(capture) => Some(capture),
+        Err(error) => {
+            notes::skipped("a capture of what machines send each other", &error.to_string());
+            None
+        }
+    };
+
+    let camera = Camera::start("cam1", CameraKind::H264, &with_login(balancer.ingest, CAMERA), &lab.logs())?;
+    lab.cameras.push(camera);
+    lab.wait_cameras_flow().await?;
+    let viewer = ReconnectingReader::start(&format!("rtsp://{}/cam1", with_login(balancer.live, VIEWER)));
+    let credentials = Some(Credentials { user: VIEWER.0.to_owned(), password: VIEWER.1.to_owned() });
+    let (url, agents) = (format!("rtsp://{}", balancer.live), vec![format!("http://{agents}")]);
+    // A worker that goes to nodes by itself speaks plain RTSP.
+    let config = StreamConfig {
+        url,
+        agents,
+        credentials,
+        via: mtxfleet_ai_client::Via::StableUrl,
+        ..lab.worker_config("worker-1", "cam1")
+    };
+    let worker = Worker::open(config).await?;
+    let go_on = async || -> Result<()> {
+        more_frames(&worker).await?;
+        receives(&viewer).await
+    };
+    go_on().await?;
+    if let Some([hls, whep]) = balancer.players {
+        let mut player = HlsViewer::at(format!("http://{}/cam1/index.m3u8", with_login(hls, VIEWER)), client().clone());
+        wait_for("HLS to play", PATIENCE, async || player.first().await).await?;
+        let offer = client().post(format!("http://{whep}/cam1/whep")).basic_auth(VIEWER.0, Some(VIEWER.1));
+        offer.header("content-type", "application/sdp").body(OFFER).send().await?.error_for_status()?;
+    }
+    // By one node's agent each of the others is drained: so streams are pulled both ways, and relayed.
+    let (token, agent) = (lab.token.clone(), lab.nodes[0].agent.url());
+    for node in ["dist-1", "dist-2", "dist-3"] {
+        for order in [&["drain", node, "--wait", "--within", "5s"][..], &["undrain", node]] {
+            let (is_done, said) = operator::mtxfleet(&token, &[order, &["--agent", &agent]].concat()).await?;
+            ensure!(is_done, "{said}");
+        }
+        go_on().await?;
+    }
+    // Recordings go from agent to agent, and through the balancer.
+    for (node, _) in lab.legs().await?.into_iter().take(1) {
+        lab.node_mut(&node)?.server.process.kill();
+    }
+    go_on().await?;
+    let (seen, watched) = (worker.stop().await, viewer.stop().await);
+    ensure!(seen.failed.is_none() && seen.discontinuities.is_empty(), "{:?} {:?}", seen.failed, seen.discontinuities);
+    ensure!(watched.ends.is_empty(), "{:?}", watched.ends);
+
+    let Some(capture) = capture else { return Ok(()) };
+    let (outside, inside): (Vec<_>, Vec<_>) =
+        capture.stop().into_iter().partition(|((to, _), _)| *to == balancer.ingest);
+    let of_camera: Vec<u8> = outside.into_iter().flat_map(|(_, sent)| sent).collect();
+    let is_varied = |piece: &&[u8]| piece.iter().collect::<HashSet<_>>().len() > PIECE - 4;
+    let pictures: HashSet<&[u8]> = of_camera.chunks_exact(PIECE).skip(200).filter(is_varied).collect();
+    let basic = |(user, password): (&str, &str)| STANDARD.encode(format!("{user}:{password}"));
+    let has = |sent: &[u8], text: &str| String::from_utf8_lossy(sent).contains(text);
+    ensure!(has(&of_camera, &basic(CAMERA)) && pictures.len() > 100, "nothing is heard even of the camera");
+    let secrets = [&basic(CAMERA), &basic(VIEWER), &token, &lab.worker_token(), "uthorization: B", "mtxfleet-login"];
+    let mut heard = 0;
+    // An agent reads its own server so.
+    for ((to, _), sent) in inside.iter().filter(|(_, sent)| !has(&sent[..sent.len().min(200)], "?warm=")) {
+        let begin = String::from_utf8_lossy(&sent[..sent.len().min(200)]);
+        ensure!(!secrets.iter().any(|secret| has(sent, secret)), "a login goes to {to} in clear: {begin}");
+        ensure!(
+            !sent.windows(PIECE).take(50_000).any(|piece| pictures.contains(piece)),
+            "pictures go by {to} in clear: {begin}"
+        );
+        heard += sent.len();
+    }
+    ensure!(heard > of_camera.len(), "only {heard} bytes were heard");
+    Ok(())
+}
