@@ -10,6 +10,8 @@ use crate::video::{payload, units};
 
 /// In ticks of the 90 kHz clock that video has (RFC 6184, section 8.2.1).
 const BEFORE: u32 = 3_000;
+/// No picture is shown so much sooner than one that was sent before it: a second.
+const REORDERED: u32 = 90_000;
 
 /// Packets that hold several units of H.264, and a part of one (RFC 6184, section 5.2).
 const SEVERAL: u8 = 24;
@@ -29,7 +31,11 @@ impl Bridge {
     #[must_use]
     pub fn before(&self, next: &[u8], lately: &[u8]) -> Bytes {
         let [b'$', channel, _, _, _, _, high, low, a, b, c, d, ..] = *next else { return Bytes::new() };
-        let time = u32::from_be_bytes([a, b, c, d]).wrapping_sub(BEFORE).to_be_bytes();
+        // Pictures that are sent later may be shown sooner.
+        let sent = u32::from_be_bytes([a, b, c, d]);
+        let times = of_channel(next, channel).filter_map(|(head, _)| Some(payload(&head[4..])?.0));
+        let sooner = times.map(|time| sent.wrapping_sub(time)).filter(|by| *by < REORDERED).max().unwrap_or_default();
+        let time = sent.wrapping_sub(sooner + BEFORE).to_be_bytes();
         let of_video: Vec<(&[u8], &[u8])> = of_channel(&self.keyframe, channel).collect();
         let first = u16::from_be_bytes([high, low]).wrapping_sub(of_video.len() as u16);
         let order = self.order(channel, next, lately);
@@ -59,11 +65,14 @@ impl Bridge {
                 }
                 _ => whole_units(payload).into_iter().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
             });
-            slices.filter_map(|(kind, slice)| layout.read(kind & 0x1f, slice))
+            slices.filter_map(|(kind, slice)| Some((kind & 0x1f, layout.read(kind & 0x1f, slice)?)))
         };
         // Most count in twos. MediaMTX knows the others by an odd one.
-        let is_odd = numbers(lately).any(|number| number % 2 == 1);
-        let following = numbers(next).next()?;
+        let is_odd = numbers(lately).any(|(_, number)| number % 2 == 1);
+        let mut of_group = numbers(next).take_while(|(kind, _)| *kind != 5).map(|(_, number)| number).peekable();
+        let first = *of_group.peek()?;
+        // As with their times. One that has begun anew at 0 is further away.
+        let following = of_group.take(16).filter(|number| first.wrapping_sub(*number) <= 16).min()?;
         Some((layout, following.wrapping_sub(if is_odd && following % 2 == 0 { 1 } else { 2 })))
     }
 }
@@ -129,6 +138,13 @@ mod tests {
         let bridge = Bridge { keyframe, h264: None };
         assert_eq!(bridge.before(&next, &[])[..], wanted.concat());
         assert!(Bridge::default().before(&next, &[]).is_empty() && bridge.before(b"$", &[]).is_empty());
+    }
+
+    #[test]
+    fn it_is_shown_before_pictures_that_are_sent_late() {
+        let bridge = Bridge { keyframe: packet(0, 7, 0, 1), h264: None };
+        let next = [packet(0, 9, 50_000, 4), packet(0, 10, 43_000, 5), packet(0, 11, 60_000, 6)].concat();
+        assert_eq!(bridge.before(&next, &[])[..], packet(0, 8, 40_000, 1));
     }
 
     fn with(payload: &[u8]) -> Vec<u8> {
