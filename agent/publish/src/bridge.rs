@@ -6,12 +6,10 @@ mod order;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use self::order::Layout;
-use crate::video::{payload, units};
+use crate::video::{SECOND, payload, units};
 
 /// In ticks of the 90 kHz clock that video has (RFC 6184, section 8.2.1).
 const BEFORE: u32 = 3_000;
-/// No picture is shown so much sooner than one that was sent before it: a second.
-const REORDERED: u32 = 90_000;
 
 /// Packets that hold several units of H.264, and a part of one (RFC 6184, section 5.2).
 const SEVERAL: u8 = 24;
@@ -27,18 +25,20 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// The keyframe, with the numbers and the time right before the packets of `next`. `lately`: those of its last few pictures.
+    /// The keyframe, to be sent right before the packets of `next`. It takes the place of the picture that is shown last of those before,
+    /// with whose packets `replaced` begins: so all that follows is as after any keyframe, also where pictures are sent out of order.
     #[must_use]
-    pub fn before(&self, next: &[u8], lately: &[u8]) -> Bytes {
+    pub fn before(&self, replaced: &[u8], next: &[u8]) -> Bytes {
         let [b'$', channel, _, _, _, _, high, low, a, b, c, d, ..] = *next else { return Bytes::new() };
-        // Pictures that are sent later may be shown sooner.
-        let sent = u32::from_be_bytes([a, b, c, d]);
-        let times = of_channel(next, channel).filter_map(|(head, _)| Some(payload(&head[4..])?.0));
-        let sooner = times.map(|time| sent.wrapping_sub(time)).filter(|by| *by < REORDERED).max().unwrap_or_default();
-        let time = sent.wrapping_sub(sooner + BEFORE).to_be_bytes();
+        let following = u32::from_be_bytes([a, b, c, d]);
+        let time = replaced.get(4..).and_then(payload).map(|(time, _)| time);
+        let time = time
+            .filter(|time| following.wrapping_sub(*time) < SECOND)
+            .unwrap_or(following.wrapping_sub(BEFORE))
+            .to_be_bytes();
         let of_video: Vec<(&[u8], &[u8])> = of_channel(&self.keyframe, channel).collect();
         let first = u16::from_be_bytes([high, low]).wrapping_sub(of_video.len() as u16);
-        let order = self.order(channel, next, lately);
+        let order = self.order(channel, replaced);
         let mut bytes = BytesMut::with_capacity(self.keyframe.len());
         for (index, (head, payload)) in of_video.into_iter().enumerate() {
             let renumbered = order.and_then(|(layout, number)| renumbered(payload, layout, number));
@@ -55,25 +55,20 @@ impl Bridge {
     }
 
     /// The number that the copy is to have.
-    fn order(&self, channel: u8, next: &[u8], lately: &[u8]) -> Option<(Layout, u32)> {
+    fn order(&self, channel: u8, replaced: &[u8]) -> Option<(Layout, u32)> {
         let sent = of_channel(&self.keyframe, channel).flat_map(|(_, payload)| whole_units(payload));
         let layout = sent.chain(self.h264.as_ref()?.iter().map(Vec::as_slice)).find_map(Layout::of)?;
-        let numbers = |packets| {
-            let slices = of_channel(packets, channel).flat_map(|(_, payload)| match payload {
-                [first, part, slice @ ..] if first & 0x1f == PART => {
-                    Vec::from_iter((part & 0x80 != 0).then_some((*part, slice)))
-                }
-                _ => whole_units(payload).into_iter().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
-            });
-            slices.filter_map(|(kind, slice)| Some((kind & 0x1f, layout.read(kind & 0x1f, slice)?)))
-        };
+        let slices = of_channel(replaced, channel).flat_map(|(_, payload)| match payload {
+            [first, part, slice @ ..] if first & 0x1f == PART => {
+                Vec::from_iter((part & 0x80 != 0).then_some((*part, slice)))
+            }
+            _ => whole_units(payload).into_iter().filter_map(|unit| Some((*unit.first()?, &unit[1..]))).collect(),
+        });
+        let mut numbers = slices.filter_map(|(kind, slice)| layout.read(kind & 0x1f, slice));
+        let number = numbers.next()?;
         // Most count in twos. MediaMTX knows the others by an odd one.
-        let is_odd = numbers(lately).any(|(_, number)| number % 2 == 1);
-        let mut of_group = numbers(next).take_while(|(kind, _)| *kind != 5).map(|(_, number)| number).peekable();
-        let first = *of_group.peek()?;
-        // As with their times. One that has begun anew at 0 is further away.
-        let following = of_group.take(16).filter(|number| first.wrapping_sub(*number) <= 16).min()?;
-        Some((layout, following.wrapping_sub(if is_odd && following % 2 == 0 { 1 } else { 2 })))
+        let is_odd = number % 2 == 0 && numbers.any(|number| number % 2 == 1);
+        Some((layout, number.wrapping_sub(is_odd.into())))
     }
 }
 
@@ -136,15 +131,15 @@ mod tests {
         let wanted =
             [packet(0, u16::MAX, 2_000_u32.wrapping_sub(BEFORE), 1), packet(0, 0, 2_000_u32.wrapping_sub(BEFORE), 3)];
         let bridge = Bridge { keyframe, h264: None };
-        assert_eq!(bridge.before(&next, &[])[..], wanted.concat());
-        assert!(Bridge::default().before(&next, &[]).is_empty() && bridge.before(b"$", &[]).is_empty());
+        assert_eq!(bridge.before(&[], &next)[..], wanted.concat());
+        assert!(Bridge::default().before(&[], &next).is_empty() && bridge.before(&[], b"$").is_empty());
     }
 
     #[test]
-    fn it_is_shown_before_pictures_that_are_sent_late() {
+    fn it_has_the_time_of_the_picture_that_it_replaces_unless_that_is_long_ago() {
         let bridge = Bridge { keyframe: packet(0, 7, 0, 1), h264: None };
-        let next = [packet(0, 9, 50_000, 4), packet(0, 10, 43_000, 5), packet(0, 11, 60_000, 6)].concat();
-        assert_eq!(bridge.before(&next, &[])[..], packet(0, 8, 40_000, 1));
+        let copy = |replaced| bridge.before(&packet(0, 6, replaced, 3), &packet(0, 9, 150_000, 4));
+        assert_eq!([copy(139_200), copy(50_000)], [packet(0, 8, 139_200, 1), packet(0, 8, 147_000, 1)]);
     }
 
     fn with(payload: &[u8]) -> Vec<u8> {
@@ -157,11 +152,11 @@ mod tests {
     const LATER: &[u8] = &[0x61, 0xe0, 0x07, 0x80, 0x0f, 0x3e, 0x40, 0x77, 0x82, 0x66, 0x53, 0x84];
 
     #[test]
-    fn the_copy_has_the_number_before_the_next_pictures_however_it_is_packed() {
+    fn the_copy_has_the_number_of_the_picture_that_it_replaces_however_it_is_packed() {
         let layout = Layout::of(SET).expect("its pictures are numbered");
         assert_eq!((layout.read(5, &KEYFRAME[1..]), layout.read(1, &LATER[1..])), (Some(0), Some(60)));
-        let wanted = layout.write(&KEYFRAME[1..], 58).expect("whole");
-        assert_eq!((layout.read(5, &wanted), layout.write(&wanted, 0).as_deref()), (Some(58), Some(&KEYFRAME[1..])));
+        let wanted = layout.write(&KEYFRAME[1..], 60).expect("whole");
+        assert_eq!((layout.read(5, &wanted), layout.write(&wanted, 0).as_deref()), (Some(60), Some(&KEYFRAME[1..])));
         let several =
             |slice: &[u8]| [&[0x78, 0, SET.len() as u8], SET, &[0, slice.len() as u8 + 1, 0x65], slice].concat();
         type Packing<'a> = &'a dyn Fn(&[u8]) -> Vec<u8>;
@@ -174,7 +169,7 @@ mod tests {
         }
         for length in 0..KEYFRAME.len() {
             let bridge = Bridge { keyframe: with(&KEYFRAME[..length]), h264: Some(vec![SET.to_vec()]) };
-            assert!(!bridge.before(&with(LATER), &with(&LATER[..length.min(LATER.len())])).is_empty());
+            assert!(!bridge.before(&with(&LATER[..length.min(LATER.len())]), &with(LATER)).is_empty());
         }
     }
 }

@@ -224,11 +224,11 @@ impl Held {
             && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
         {
             let next = 4 + packet.len();
-            let Seen { begins, is_keyframe } =
+            let Seen { begins, is_late, is_keyframe } =
                 self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
             if begins {
                 self.keep(came, std::mem::take(&mut length));
-                self.ring.begin_frame(came);
+                self.ring.begin_frame(came, is_late);
             }
             if is_keyframe {
                 self.ring.mark_keyframe();

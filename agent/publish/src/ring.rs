@@ -32,7 +32,7 @@ impl Chunk {
     }
 }
 
-/// A picture begins there.
+/// A picture begins there, which is shown after all that came before it: so a node may begin with it.
 #[derive(Debug, Clone, Copy)]
 struct Frame {
     at: u64,
@@ -54,6 +54,8 @@ pub struct Ring {
     chunks: VecDeque<Chunk>,
     frames: VecDeque<Frame>,
     pub bridge: Bridge,
+    /// Where the keyframe began that is not over yet.
+    keyframe_begun: Option<u64>,
     end: u64,
     most_bytes: usize,
 }
@@ -93,18 +95,20 @@ impl Ring {
         }
     }
 
-    /// A picture begins with the next packet.
-    pub fn begin_frame(&mut self, now: Mono) {
-        if let Some(last) = self.frames.back().copied().filter(|last| last.is_keyframe) {
-            self.bridge.keyframe = self.copy(last.at);
+    /// A picture begins with the next packet. `is_late`: it is shown before one that has come.
+    pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
+        if let Some(keyframe) = self.keyframe_begun.take() {
+            self.bridge.keyframe = self.copy(keyframe);
         }
-        self.frames.push_back(Frame { at: self.end, came: now, is_keyframe: false });
+        if !is_late {
+            self.frames.push_back(Frame { at: self.end, came: now, is_keyframe: false });
+        }
     }
 
     /// The last picture is found to be a keyframe.
     pub fn mark_keyframe(&mut self) {
         if let Some(last) = self.frames.back_mut() {
-            last.is_keyframe = true;
+            (last.is_keyframe, self.keyframe_begun) = (true, Some(last.at));
         }
     }
 
@@ -118,8 +122,11 @@ impl Ring {
         }
         let next = || self.frames.iter().find(|frame| frame.came >= wanted.max(oldest));
         if let Some(frame) = self.frames.iter().rfind(before).or_else(next) {
-            let lately = self.frames.iter().nth_back(2).map_or(frame.at, |frame| frame.at);
-            return Start { at: frame.at, first: self.bridge.before(&self.copy(frame.at), &self.copy(lately)) };
+            let replaced = self.frames.iter().rfind(|other| other.at < frame.at).map(|other| self.copy(other.at));
+            return Start {
+                at: frame.at,
+                first: self.bridge.before(&replaced.unwrap_or_default(), &self.copy(frame.at)),
+            };
         }
         let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.came < wanted.max(oldest)));
         Start { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
@@ -166,11 +173,11 @@ mod tests {
         Mono(Duration::from_millis(ms))
     }
 
-    /// A picture of one packet of 100 bytes each 100 ms, every tenth a keyframe.
+    /// A picture of one packet of 100 bytes each 100 ms, every tenth a keyframe, and the seventh after it late.
     fn ring(pictures: u64, most_bytes: usize) -> Ring {
         let mut ring = Ring::new(most_bytes);
         for number in 0..pictures {
-            ring.begin_frame(at(100 * number));
+            ring.begin_frame(at(100 * number), number % 10 == 7);
             if number % 10 == 0 {
                 ring.mark_keyframe();
             }
@@ -196,6 +203,7 @@ mod tests {
         assert_eq!(start(9_900, 0), (90, None));
         assert_eq!(start(8_950, 0), (80, None));
         assert_eq!(start(5_550, 5_100), (55, Some(90)), "the one before is too old: the last one stands for it");
+        assert_eq!(start(5_750, 5_100), (56, Some(90)), "nothing begins with a late one");
         assert_eq!(start(5_550, 6_250), (63, Some(90)), "what is wanted is too old");
         assert_eq!(start(20_000, 15_000), (100, None), "nothing came lately");
     }

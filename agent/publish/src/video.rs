@@ -5,6 +5,9 @@ use base64::engine::general_purpose::STANDARD;
 use rtsp_types::Request;
 use sdp_types::{Media, Session};
 
+/// In ticks of the clock that video has (RFC 6184, section 8.2.1). No picture is shown so much sooner than one that was sent before it.
+pub const SECOND: u32 = 90_000;
+
 /// Of a track whose packets can be told apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Codec {
@@ -22,6 +25,8 @@ pub struct Video {
     format: String,
     /// Time of the picture that comes now, and whether it is known to be a keyframe.
     picture: Option<(u32, bool)>,
+    /// Time of the one that is shown last so far.
+    newest: Option<u32>,
 }
 
 /// What a packet is.
@@ -29,6 +34,8 @@ pub struct Video {
 pub struct Seen {
     /// The first one of a picture.
     pub begins: bool,
+    /// And that is shown before one that has come already.
+    pub is_late: bool,
     /// The first one that shows its picture to be a keyframe: others may have come before.
     pub is_keyframe: bool,
 }
@@ -54,7 +61,13 @@ impl Video {
                 !control.is_empty() && url.ends_with(&control)
             };
             let media = session.medias.iter().find(named).or_else(|| session.medias.get(index))?;
-            Some(Self { channel: *channel, codec: codec(media)?, format: attribute(media, "fmtp"), picture: None })
+            Some(Self {
+                channel: *channel,
+                codec: codec(media)?,
+                format: attribute(media, "fmtp"),
+                picture: None,
+                newest: None,
+            })
         };
         setups.iter().enumerate().find_map(track)
     }
@@ -73,7 +86,11 @@ impl Video {
         let was_keyframe = known.is_some_and(|(_, is_keyframe)| is_keyframe);
         let is_keyframe = was_keyframe || begins_keyframe(self.codec, payload);
         self.picture = Some((time, is_keyframe));
-        Seen { begins: known.is_none(), is_keyframe: is_keyframe && !was_keyframe }
+        let is_late = self.newest.is_some_and(|newest| (1..SECOND).contains(&newest.wrapping_sub(time)));
+        if !is_late {
+            self.newest = Some(time);
+        }
+        Seen { begins: known.is_none(), is_late: is_late && known.is_none(), is_keyframe: is_keyframe && !was_keyframe }
     }
 }
 
@@ -144,7 +161,7 @@ mod tests {
     #[test]
     fn pictures_begin_with_a_new_time_and_keyframes_are_told_once() {
         let (other, begins, found) = (Seen::default(), (true, false), (false, true));
-        let seen = |(begins, is_keyframe)| Seen { begins, is_keyframe };
+        let seen = |(begins, is_keyframe)| Seen { begins, is_keyframe, is_late: false };
         let mut h264 = video("streamid=1");
         for (channel, time, payload, wanted) in [
             (2, 1, &[0x41][..], seen(begins)),
@@ -153,7 +170,10 @@ mod tests {
             (2, 2, &[0x7c, 0x85], seen(found)),
             (2, 2, &[0x7c, 0x05], other),
             (2, 3, &[0x78, 0, 2, 0x67, 0, 0, 1, 0x65], seen((true, true))),
-            (2, 4, &[0x7c, 0x81], seen(begins)),
+            (2, 6, &[0x7c, 0x81], seen(begins)),
+            (2, 4, &[0x01], Seen { is_late: true, ..seen(begins) }),
+            (2, 5, &[0x01], Seen { is_late: true, ..seen(begins) }),
+            (2, 9, &[0x41], seen(begins)),
         ] {
             assert_eq!(h264.look(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");
         }

@@ -1,7 +1,7 @@
 //! The number of an H.264 picture in the order of showing (`pic_order_cnt_lsb`; H.264, section 7.3.3), as most cameras write it.
 //!
 //! MediaMTX reckons times of decoding by these, counting on from a keyframe's. It ends a recording in which a keyframe with 0 is followed
-//! by a picture from the middle of a group ("too many reordered frames", v1.20.1): so a keyframe's copy gets the number before that one's.
+//! by a picture from the middle of a group ("too many reordered frames", v1.20.1): so a keyframe's copy gets the number of the picture before.
 
 use h264_reader::nal::sps::{FrameMbsFlags, PicOrderCntType, SeqParameterSet};
 use h264_reader::rbsp::{BitReader, decode_nal};
