@@ -30,12 +30,13 @@ if command -v dpkg-deb >/dev/null; then
     trap 'rm -rf "$folder"' EXIT
     touch "$folder/mtxfleet_0.0.1_$(dpkg --print-architecture).deb"
     # What the program is makes no difference here.
-    package=$(packaging/deb.sh /bin/true "$folder" 2>/dev/null)
+    cat /bin/true - <<<agent/registry/src/lib.rs >"$folder/program" && chmod +x "$folder/program"
+    package=$(packaging/deb.sh "$folder/program" "$folder" 2>/dev/null) || failed "no package is made"
     [ "$(echo "$folder"/*.deb)" = "$package" ] || failed "packages of other releases are left beside $package"
     contents=$(dpkg-deb --contents "$package")
     for path in usr/bin/mtxfleet etc/mtxfleet/ usr/lib/sysusers.d/mtxfleet.conf usr/share/doc/mtxfleet/{config,runbook}.md \
         usr/lib/systemd/system/{mtxfleet,mtxfleet-doorman,mediamtx}{,@}.service \
-        usr/lib/systemd/system/mtxfleet-{init,balancer,drain-at-shutdown}.service; do
+        usr/lib/systemd/system/mtxfleet-{init,lb,balancer,drain-at-shutdown}.service; do
         grep -q " root/root .* \./$path\$" <<<"$contents" || failed "$package has no $path of root's"
     done
     second=$(dpkg-deb --fsys-tarfile "$package" | tar -xO ./usr/lib/systemd/system/mtxfleet@.service)

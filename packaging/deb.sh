@@ -34,7 +34,8 @@ echo "The program has $size bytes, and may have $most" >&2
 if [ "$size" -gt "$most" ]; then
     exit 1
 fi
-if grep -qaF /registry/src/ "$root/usr/bin/mtxfleet"; then
+# Where Cargo keeps sources; a crate of ours is called registry, too.
+if grep -qaE '/registry/src/[^/]+-[0-9a-f]{16}/' "$root/usr/bin/mtxfleet"; then
     echo "The program names folders of the machine that built it: build it by make deb, without RUSTFLAGS" >&2
     exit 1
 fi

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use mtxfleet_tests::compare::compare;
-use mtxfleet_tests::lab::camera::CameraKind;
+use mtxfleet_tests::lab::camera::{Camera, CameraKind};
 use mtxfleet_tests::lab::fleet_balancer::FleetBalancer;
 use mtxfleet_tests::lab::last_hop::{Event, Stage};
 use mtxfleet_tests::lab::node::Settings;
 use mtxfleet_tests::lab::relay::FfmpegReader;
 use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
+use mtxfleet_tests::lab::worker::Worker;
 use mtxfleet_tests::lab::{self, Lab, operator};
 use mtxfleet_tests::plain_reader::{PacketReader, PlainReader, VideoCodec};
 use mtxfleet_tests::server_binary::{self, ServerBinary};
@@ -84,6 +85,29 @@ async fn becomes_strict(server: ServerBinary) -> Result<()> {
         ensure!(fate.noticed_nothing(), "{fate:#?}");
     }
     Ok(())
+}
+
+/// The next node begins with a copy of the last keyframe, which MediaMTX records only where it fits the pictures that follow.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_camera_with_b_frames_loses_none_when_its_node_dies_long_after_a_keyframe_on_mediamtx() {
+    const GROUP: usize = 250;
+    let Some(server) = crate::fleet::soak::doors::real().await else { return };
+    let _turn = lab::turn().await;
+    let mut stage = Stage::start(server, &[]).await.expect("a fleet");
+    let (kind, to) = (CameraKind::H264WithBFrames, stage.balancer.ingest.to_string());
+    let _camera = Camera::with_group_of(GROUP as u32, "cam1", kind, &to, &stage.lab.logs()).expect("it starts");
+    let open = async || Worker::open(stage.lab.worker_config("worker-1", "cam1")).await;
+    let worker = wait_for("the worker", PATIENCE, open).await.expect("it reads");
+    for group in 0..3 {
+        let wanted = 3 * group * GROUP + 150;
+        let has_them = async || if worker.frames() >= wanted { Ok(()) } else { Err(worker.frames()) };
+        wait_for(format!("{wanted} frames"), 2 * PATIENCE, has_them).await.expect("it goes on");
+        if group < 2 {
+            stage.happen(Event::Kill, Role::Ingestion, "cam1").await.expect("it comes back");
+        }
+    }
+    let seen = worker.stop().await;
+    assert!(seen.discontinuities.is_empty() && seen.failed.is_none(), "{:?} {:?}", seen.discontinuities, seen.failed);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

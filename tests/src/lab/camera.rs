@@ -124,6 +124,15 @@ impl Camera {
     /// # Errors
     /// When ffmpeg is not there or cannot be run.
     pub fn start(name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
+        // A keyframe every 2 s, as cameras do: a reader that starts cold waits for it.
+        Self::with_group_of(2 * FRAME_RATE, name, kind, to, log_dir)
+    }
+
+    /// The same with so many frames from one keyframe to the next.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn with_group_of(frames: u32, name: &str, kind: CameraKind, to: &str, log_dir: &Path) -> Result<Self> {
         let ffmpeg = programs::find("ffmpeg")?;
         // A picture that moves everywhere and shows the time, so that hardly two frames are alike; noise makes sure.
         // The filter paces it evenly; with `-re` frames come in pairs.
@@ -141,8 +150,7 @@ impl Camera {
         let pixels = if kind == CameraKind::Mjpeg { "yuvj420p" } else { "yuv420p" };
         more(&mut args, &["-pix_fmt", pixels, "-threads", "1"]);
         more(&mut args, kind.encoder());
-        // A keyframe every 2 s, as cameras do: a reader that starts cold waits for it.
-        let gop = (2 * FRAME_RATE).to_string();
+        let gop = frames.to_string();
         more(&mut args, &["-g", &gop, "-keyint_min", &gop, "-b:v", "300k", "-maxrate", "300k", "-bufsize", "300k"]);
         more(&mut args, &["-f", "rtsp", "-rtsp_transport", "tcp"]);
         args.push(format!("rtsp://{to}/{name}"));
