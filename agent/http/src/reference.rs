@@ -11,7 +11,8 @@ Every agent serves it at `listen` of [`[http]`](config.md#http), on loopback by 
 for reading. Bodies are JSON unless said otherwise. `GET /v1/openapi.json` and `mtxfleet openapi` have all of this for programs.
 
 What changes something needs `Authorization: Bearer TOKEN`, with `token` of `[http]`; 403 where none is configured. Workers have
-`worker_token`, which is good for their reports and for recordings alone. Reading is open to whoever reaches the address, but for
+`worker_token`, which is good for their reports and for recordings alone. In a strict fleet it opens those of streams that the login in the
+header `Mtxfleet-Login` may watch, which is written as `Authorization` is. Reading is open to whoever reaches the address, but for
 recordings.
 
 Any status of 400 and above has a problem (RFC 9457), whose `detail` says what to do, and `error` the same. Any address may answer:
