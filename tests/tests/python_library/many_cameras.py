@@ -19,11 +19,7 @@ ALL = {"cam1", "cam2", "cam3"}
 
 
 def threads():
-    return [
-        thread.name
-        for thread in threading.enumerate()
-        if thread.name == "mtxfleet-watch"
-    ]
+    return [thread.name for thread in threading.enumerate() if thread.name == "mtxfleet-watch"]
 
 
 def cameras_come_and_go():
@@ -39,11 +35,7 @@ def cameras_come_and_go():
             told = True
             print("all are there", flush=True)
         # It holds up nobody that one is gone.
-        without = (
-            without + 1
-            if {picture.stream for picture in batch} == {"cam2", "cam3", "late"}
-            else 0
-        )
+        without = without + 1 if {picture.stream for picture in batch} == {"cam2", "cam3", "late"} else 0
         if without == 10:
             break
     del batch, picture
@@ -62,15 +54,9 @@ def a_slow_program_gets_newer_pictures():
     with mtxfleet.watch(["cam2", "cam3"]) as cameras:
         for nth, batch in enumerate(cameras):
             if nth > 3:
-                assert all(picture.skipped > 10 for picture in batch), [
-                    picture.skipped for picture in batch
-                ]
-                assert all(
-                    time.time() - picture.frame.received < 0.5 for picture in batch
-                )
-                assert {picture.stream for picture in batch} == {"cam2", "cam3"}, (
-                    "both had time"
-                )
+                assert all(picture.skipped > 10 for picture in batch), [picture.skipped for picture in batch]
+                assert all(time.time() - picture.frame.received < 0.5 for picture in batch)
+                assert {picture.stream for picture in batch} == {"cam2", "cam3"}, "both had time"
                 assert all(picture.wall is not None for picture in batch)
             if nth == 6:
                 break
@@ -88,9 +74,7 @@ def every_picture_once(journal):
     for _ in range(2):
         lost = {}
         for nth, batch in enumerate(
-            mtxfleet.watch(
-                list(times), worker="all", checkpoints=rules, batch=8, size=(64, 36)
-            )
+            mtxfleet.watch(list(times), worker="all", checkpoints=rules, batch=8, size=(64, 36))
         ):
             assert len(batch) <= 8 and all(picture.skipped == 0 for picture in batch)
             if nth > 60:
@@ -109,10 +93,7 @@ def every_picture_once(journal):
             batch.done()
         assert lost
     for stream, found in times.items():
-        steps = {
-            round((after - before) / 3600)
-            for before, after in itertools.pairwise(found)
-        }
+        steps = {round((after - before) / 3600) for before, after in itertools.pairwise(found)}
         assert steps == {1} and len(found) > 50, (stream, len(found), steps)
 
 
@@ -146,10 +127,7 @@ def one_journal_and_two_programs():
     with tempfile.TemporaryDirectory() as journal, mock.patch.dict(os.environ):
         os.environ.pop("MTXFLEET_REDIS", None)
         old, new = (
-            mtxfleet.Stream(
-                "cam2", "twice", checkpoints=mtxfleet.Checkpoints(journal=journal)
-            )
-            for _ in range(2)
+            mtxfleet.Stream("cam2", "twice", checkpoints=mtxfleet.Checkpoints(journal=journal)) for _ in range(2)
         )
         with old:
             for _ in range(30):
@@ -168,9 +146,7 @@ def plates_through_crashes(example):
 
     def times(stream):
         with contextlib.suppress(sqlite3.OperationalError):
-            rows = database.execute(
-                "select time from plates where stream = ? order by rowid", [stream]
-            )
+            rows = database.execute("select time from plates where stream = ? order by rowid", [stream])
             return [time for (time,) in rows]
         return []
 
@@ -180,17 +156,12 @@ def plates_through_crashes(example):
             with subprocess.Popen([sys.executable, example], cwd=folder) as program:
                 end = time.monotonic() + 60
                 while min(len(times("cam2")), len(times("cam3"))) < 37 * life:
-                    assert program.poll() is None and time.monotonic() < end, (
-                        "it finds nothing"
-                    )
+                    assert program.poll() is None and time.monotonic() < end, "it finds nothing"
                     time.sleep(0.05)
                 program.kill()
         for stream in ("cam2", "cam3"):
             found = times(stream)
-            steps = {
-                round((after - before) / 3600)
-                for before, after in itertools.pairwise(found)
-            }
+            steps = {round((after - before) / 3600) for before, after in itertools.pairwise(found)}
             assert steps == {1}, (stream, len(found), steps)
 
 
