@@ -1,7 +1,6 @@
 //! The agent's configuration: one TOML file, all of its errors at once, each with its line and what to write.
 //!
-//! Every key with its unit, default and range is in `docs/ref/config.md`, and `docs/ref/agent.toml` is an example with
-//! all of them; tests hold both to what is read here.
+//! Each part reads its own section, and says there what its keys mean: `docs/ref/config.md` is made of that.
 //!
 //! Nothing is fail-first: a section asks its [`section::Section`] for each key, which notes an error and goes on, and
 //! what nobody asked for is an unknown key.
@@ -19,7 +18,6 @@ use mtxfleet_load_balancer::settings::{self as balancer, Balancer};
 use mtxfleet_mediamtx::settings::{self as mediamtx, MediaMtxSection};
 use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
-use mtxfleet_settings::addresses;
 use mtxfleet_settings::section::{self, Reader, Section};
 use mtxfleet_wire::{Role, text_of};
 
@@ -30,7 +28,7 @@ mod cameras;
 mod cluster;
 mod drain;
 mod families;
-mod live;
+pub(crate) mod live;
 mod log;
 mod orchestrator;
 pub(crate) mod overlay;
@@ -138,9 +136,9 @@ impl Config {
         let file = path.display().to_string();
         let text = read_file(path)?;
         let fleets = fleets_on_disk(&text, path);
-        let newest = read(&text, &file, machine.clone(), fleets.first().map(String::as_str)).0;
+        let newest = read(&text, &file, machine.clone(), fleets.first().map(String::as_str));
         newest.or_else(|errors| {
-            let older = fleets.iter().skip(1).map(|fleets| read(&text, &file, machine.clone(), Some(fleets)).0);
+            let older = fleets.iter().skip(1).map(|fleets| read(&text, &file, machine.clone(), Some(fleets)));
             older.flatten().next().ok_or(errors)
         })
     }
@@ -150,7 +148,7 @@ impl Config {
     /// # Errors
     /// As [`Config::load`], and those of `fleets`.
     pub fn load_over(path: &Path, machine: Option<Machine>, fleets: Option<&str>) -> Result<Self, ConfigErrors> {
-        read(&read_file(path)?, &path.display().to_string(), machine, fleets).0
+        read(&read_file(path)?, &path.display().to_string(), machine, fleets)
     }
 
     /// The orchestrator that this node stands for, when the fleet has any.
@@ -164,7 +162,7 @@ impl Config {
     /// # Errors
     /// Every error of the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, None).0
+        read(text, file_name, None, None)
     }
 
     /// The same over these settings of the fleet.
@@ -172,7 +170,7 @@ impl Config {
     /// # Errors
     /// Every error of the two texts.
     pub fn parse_over(text: &str, file_name: &str, fleets: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, Some(fleets)).0
+        read(text, file_name, None, Some(fleets))
     }
 }
 
@@ -187,7 +185,7 @@ fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
     let folder = path.parent().unwrap_or(Path::new(""));
     let reader = Reader::new(text, folder.to_owned());
     let root = reader.root(document.get_ref());
-    let state_dir = root.table("node").read("state_dir", "/var/lib/mtxfleet", addresses::path);
+    let state_dir = cluster::state_dir(&root.table("node"));
     let of_node = state_dir.zip(cluster::cluster(&root.table("cluster")));
     of_node.map(|(state_dir, cluster)| disk::texts(&state_dir, folder, &cluster)).unwrap_or_default()
 }
@@ -204,13 +202,7 @@ pub(crate) fn http_of(path: &Path) -> Option<HttpSection> {
     http::http(&root.table("http"), None)
 }
 
-/// Also gives every key that was asked for, with its default, for the tests of the documentation.
-fn read(
-    text: &str,
-    file_name: &str,
-    machine: Option<Machine>,
-    fleets: Option<&str>,
-) -> (Result<Config, ConfigErrors>, Vec<section::Asked>) {
+fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Option<&str>) -> Result<Config, ConfigErrors> {
     let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
     let behind = overlay::behind(text, fleets.unwrap_or_default());
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
@@ -222,27 +214,25 @@ fn read(
     let cameras = theirs.get_ref().get("camera").map(|cameras| section::plain(cameras.get_ref()));
     let own = overlay::lay(document.get_mut(), theirs.into_inner(), &reader);
     let machine = cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::not_asked));
-    let config = sections(&reader, document.get_ref(), machine.as_ref(), fleets.is_some(), cameras.as_deref());
+    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleets.is_some(), cameras.as_deref());
     let config = config.map(|config| Config { values: reader.values(), own, ..config });
-    let (mut errors, asked) = reader.finish();
+    let mut errors = reader.finish();
     if !syntax.is_empty() || !wrong.is_empty() {
         // What stands in a line that could not be read is not missing.
         errors.retain(|error| !error.missing);
     }
     match config {
-        Some(config) if errors.is_empty() => (Ok(config), asked),
-        _ => (Err(ConfigErrors::new(file_name, errors)), asked),
+        Some(config) if errors.is_empty() => Ok(config),
+        _ => Err(ConfigErrors::new(file_name, errors)),
     }
 }
 
-fn sections<'a>(
-    reader: &'a Reader<'a>,
-    document: &'a toml::de::DeTable<'a>,
+fn sections(
+    root: &Section<'_>,
     machine: Option<&Machine>,
     knows_fleets: bool,
     fleets_cameras: Option<&str>,
 ) -> Option<Config> {
-    let root = reader.root(document);
     root.note("camera", fleets_cameras.unwrap_or_default());
     let node = cluster::node(&root.table("node"), machine);
     let cluster = cluster::cluster(&root.table("cluster"));
@@ -317,6 +307,12 @@ fn sections<'a>(
         own: Own::default(),
         values: Values::default(),
     })
+}
+
+/// Every key of `agent.toml`.
+#[cfg(test)]
+pub(crate) fn reference() -> mtxfleet_settings::reference::Reference {
+    section::reference(|root| _ = sections(root, None, false, None))
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Pages of `docs/ref` that are made from what stands at the types. `make reference` writes them.
 
+mod config;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -8,8 +10,13 @@ use mtxfleet_platform::figures::Metric;
 
 use crate::edge::{access, cloud, collectors, http, names, registry, webhook};
 
-fn pages() -> [(&'static str, String); 2] {
-    [("http-api.md", http::reference(&http::document())), ("metrics.md", metrics())]
+fn pages() -> [(&'static str, String); 4] {
+    [
+        ("config.md", config::page()),
+        ("agent.toml", config::file()),
+        ("http-api.md", http::reference(&http::document())),
+        ("metrics.md", metrics()),
+    ]
 }
 
 const OF_METRICS: &str = "\

@@ -301,6 +301,11 @@ impl Election {
         Some(expiry.map_or(ask, |expiry| expiry.min(ask)))
     }
 
+    /// One that may lead no more gives its lease back with the next [`Election::tick`].
+    pub const fn set_candidate(&mut self, candidate: bool) {
+        self.settings.candidate = candidate;
+    }
+
     /// The node is about to stop: what it holds is given back. Nothing is asked for afterwards.
     #[must_use]
     pub fn stop(&mut self, now: Mono) -> Vec<LeaseOrder> {

@@ -19,7 +19,7 @@ mod server;
 pub mod settings;
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -81,18 +81,25 @@ impl Question {
 /// Answers.
 #[derive(Debug)]
 pub struct Doorman {
-    fleet: Vec<Credentials>,
-    users: RwLock<Arc<[User]>>,
-    guards: AtomicBool,
-    tokens: Option<jwt::Tokens>,
-    http: Option<Url>,
-    http_trouble: Trouble,
+    rules: RwLock<Arc<Rules>>,
     client: reqwest::Client,
+    /// For keys of tokens, which may lie behind a proxy.
+    jwks: reqwest::Client,
     places: Arc<Semaphore>,
     places_here: Arc<Semaphore>,
     counts: Counts,
     refusals: Mutex<Refusals>,
     began: Instant,
+}
+
+/// What the configuration says now.
+#[derive(Debug, Default)]
+struct Rules {
+    fleet: Vec<Credentials>,
+    users: Vec<User>,
+    guards: bool,
+    tokens: Option<(Tokens, Arc<jwt::Tokens>)>,
+    http: Option<(Url, Arc<Trouble>)>,
 }
 
 #[derive(Debug, Default)]
@@ -109,57 +116,65 @@ impl Doorman {
     /// # Errors
     /// When there can be no HTTP client.
     pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
-        let guards = AtomicBool::new(access.is_some());
-        let open = Access::of_everybody();
-        let access = access.unwrap_or(&open);
         let builder = || reqwest::Client::builder().timeout(ANSWER_WITHIN);
         // Who is sent on to a page for logging in is not let in, although that page answers 200. No proxy is told passwords.
         let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
-        let jwks = builder().build()?;
-        Ok(Self {
-            fleet,
-            users: RwLock::new(access.users.iter().map(User::from).collect()),
-            guards,
-            tokens: access.tokens.clone().map(|tokens| jwt::Tokens::new(tokens, jwks)),
-            http: access.http.clone(),
-            http_trouble: Trouble::default(),
+        let doorman = Self {
+            rules: RwLock::default(),
             client,
+            jwks: builder().build()?,
             places: Arc::new(Semaphore::new(TRIED_AT_ONCE)),
             places_here: Arc::new(Semaphore::new(TRIED_HERE)),
             counts: Counts::default(),
             refusals: Mutex::default(),
             began: Instant::now(),
-        })
+        };
+        doorman.follow(access, fleet);
+        Ok(doorman)
     }
 
-    /// From now on these are the users, and no others; without `[access]` everybody is one. Who is connected stays.
-    pub fn replace_users(&self, access: Option<&Access>) {
-        let users = access.map_or_else(|| Access::of_everybody().users, |access| access.users.clone());
-        *self.users.write().unwrap_or_else(PoisonError::into_inner) = users.iter().map(User::from).collect();
-        self.guards.store(access.is_some(), Ordering::Relaxed);
+    /// Answers by these from now on; without `[access]` everybody is a user. Who is connected stays.
+    pub fn follow(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
+        let (guards, open, before) = (access.is_some(), Access::of_everybody(), self.rules());
+        let access = access.unwrap_or(&open);
+        // Keys that were fetched stay good while their server is away.
+        let tokens = access.tokens.clone().map(|tokens| match &before.tokens {
+            Some(same) if same.0 == tokens => same.clone(),
+            _ => (tokens.clone(), Arc::new(jwt::Tokens::new(tokens, self.jwks.clone()))),
+        });
+        let http = access.http.clone().map(|url| match &before.http {
+            Some(same) if same.0 == url => same.clone(),
+            _ => (url, Arc::default()),
+        });
+        let rules = Rules { fleet, users: access.users.iter().map(User::from).collect(), guards, tokens, http };
+        *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+    }
+
+    fn rules(&self) -> Arc<Rules> {
+        Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Whether this login, whatever its password, may do this once nobody gets in without one. Whom a login server knows nobody can say.
     #[must_use]
     pub fn knows(&self, question: &Question) -> bool {
-        let is_elsewhere = (self.http.is_some() || self.tokens.is_some()) && !question.user.is_empty();
+        let rules = self.rules();
+        let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && !question.user.is_empty();
         is_elsewhere || self.has_user(question)
     }
 
     fn has_user(&self, question: &Question) -> bool {
-        let users = self.users.read().unwrap_or_else(PoisonError::into_inner);
-        users.iter().any(|user| !user.is_anybody() && user.may(question))
+        self.rules().users.iter().any(|user| !user.is_anybody() && user.may(question))
     }
 
     #[must_use]
     pub fn lets_anybody(&self) -> bool {
-        self.users.read().unwrap_or_else(PoisonError::into_inner).iter().any(User::is_anybody)
+        self.rules().users.iter().any(User::is_anybody)
     }
 
     /// There is `[access]`. Who may watch without it may not play recordings.
     #[must_use]
     pub fn guards(&self) -> bool {
-        self.guards.load(Ordering::Relaxed)
+        self.rules().guards
     }
 
     /// What MediaMTX asks.
@@ -208,11 +223,11 @@ impl Doorman {
         let is = |member: &Credentials| {
             member.user == question.user && password::same(member.password.as_bytes(), question.password.as_bytes())
         };
-        may && self.fleet.iter().any(is)
+        may && self.rules().fleet.iter().any(is)
     }
 
     async fn is_user(&self, question: &Question, is_here: bool) -> bool {
-        let users = Arc::clone(&self.users.read().unwrap_or_else(PoisonError::into_inner));
+        let Rules { users, .. } = &*self.rules();
         let places = if is_here { &self.places_here } else { &self.places };
         let is = async |hashed: String| {
             let given = question.password.clone();
@@ -240,16 +255,16 @@ impl Doorman {
     }
 
     async fn has_token(&self, question: &Question) -> bool {
-        match &self.tokens {
-            Some(tokens) if !question.token.is_empty() => tokens.allow(question).await,
+        match &self.rules().tokens {
+            Some((_, tokens)) if !question.token.is_empty() => tokens.allow(question).await,
             _ => false,
         }
     }
 
     async fn is_known_elsewhere(&self, question: &Question) -> bool {
-        let Some(http) = &self.http else { return false };
+        let Some((http, trouble)) = self.rules().http.clone() else { return false };
         let Ok(body) = serde_json::to_vec(question) else { return false };
-        let answer = self.client.post(http.clone()).header(CONTENT_TYPE, "application/json").body(body).send().await;
+        let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
         let answer = answer.and_then(|answer| match answer.status() {
             // Of a proxy that does not reach it.
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
@@ -259,7 +274,7 @@ impl Doorman {
         });
         match answer {
             Ok(answer) => {
-                self.http_trouble.note(None);
+                trouble.note(None);
                 answer.status().is_success()
             }
             Err(error) => {
@@ -267,7 +282,7 @@ impl Doorman {
                 // Without its address, which may hold a secret.
                 let error = mtxfleet_wire::with_causes(&error.without_url());
                 tracing::warn!(error, "access.http does not answer: whoever it knows is refused");
-                self.http_trouble.note(Some(error));
+                trouble.note(Some(error));
                 false
             }
         }
@@ -277,8 +292,10 @@ impl Doorman {
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let doorman = Arc::clone(self);
         Box::new(move || {
-            let of_tokens = doorman.tokens.as_ref().and_then(|tokens| tokens.trouble.lately(AWAY_FOR));
-            let away = [("http", doorman.http_trouble.lately(AWAY_FOR)), ("jwks", of_tokens)];
+            let Rules { http, tokens, .. } = &*doorman.rules();
+            let of_http = http.as_ref().and_then(|(_, trouble)| trouble.lately(AWAY_FOR));
+            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.trouble.lately(AWAY_FOR));
+            let away = [("http", of_http), ("jwks", of_tokens)];
             let whys = away.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
             let away = kinds::LOGIN_SERVER_AWAY.found_for(&node, whys);
             let refused = doorman.refusals().often(Mono(doorman.began.elapsed())).into_iter();

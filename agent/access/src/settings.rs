@@ -22,13 +22,9 @@ use super::password;
 pub struct Access {
     /// `[[access.user]]`, as MediaMTX has them.
     pub users: Vec<User>,
-    /// Asked as MediaMTX asks it, about whoever is none of the users (none).
     pub http: Option<Url>,
-    /// Tokens that are good (none are).
     pub tokens: Option<Tokens>,
-    /// Where MediaMTX asks the agent, on loopback (`127.0.0.1:8710`); not used where there are only users.
     pub doorman: SocketAddr,
-    /// Load balancers, which tell the addresses of their clients (none).
     pub balancers: Vec<Network>,
     /// Sites whose pages may play, beside the fleet's own (in a strict fleet none, else all).
     pub origins: Option<Vec<String>>,
@@ -39,13 +35,9 @@ pub struct Access {
 /// JSON web tokens with MediaMTX's claim in them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tokens {
-    /// Where the keys are that they are signed with.
     pub jwks: Url,
-    /// Their `iss` (any).
     pub issuer: Option<String>,
-    /// One of their `aud` (any).
     pub audience: Option<String>,
-    /// What holds the permissions (`mediamtx_permissions`).
     pub claim: String,
 }
 
@@ -107,6 +99,10 @@ impl Access {
 
 /// Outer `None`: an error was noted. Inner `None`: there is no such section.
 pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> {
+    section.about(
+        "Who may publish, watch and play recordings; without this section, [whoever reaches the \
+         ports](../security.md). It stands as a whole in the fleet's settings or in a node's own file.",
+    );
     let http_url = |text: &str| match http_url(text)? {
         url if is_strict && url.scheme() == "http" && !is_here(&url) => {
             Err("is on another machine, and who listens in could read logins or change the answer; write https://"
@@ -114,18 +110,33 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
         }
         url => Ok(url),
     };
-    let origins = section.list("origins", origin).map(|origins| section.has("origins").then_some(origins));
-    let balancers = section.list("balancers", |text| text.parse::<Network>());
-    let http = section.optional("http", "none", "https://login.example/mediamtx", http_url);
-    let jwks = section.optional("jwks", "none", "https://id.example/jwks", http_url);
-    let issuer = section.optional("jwt_issuer", "none", "https://id.example", text);
-    let audience = section.optional("jwt_audience", "none", "mediamtx", text);
-    let claim = section.read("jwt_claim", "mediamtx_permissions", text);
-    let doorman = section.read("doorman", "127.0.0.1:8710", |text| match socket(text)? {
-        address if address.ip().is_loopback() => Ok(address),
-        _ => Err(format!("{text:?} is not on loopback, and passwords go there; choose 127.0.0.1 or [::1]")),
-    });
-    let open = section.optional_flag("open", "none");
+    let origins = section.key("origins", "Sites whose pages may play by HLS and WebRTC, beside the fleet's own; `*` for all. Without the key all may, \
+         unless the fleet is `strict`.").list(&["https://app.example"], origin).map(|origins| section.has("origins").then_some(origins));
+    let balancers = section.key("balancers", "Load balancers that tell [where their clients come from](../guide/balancers.md#client-addresses). Required, \
+         if only as `[]`, where a user has `networks`.").list(&["10.0.0.3"], |text| text.parse::<Network>());
+    let http = section.key("http", "A [login server](../security.md#your-own-login-server), asked as MediaMTX would ask it about whoever is no \
+         user here.").optional("https://login.example/mediamtx", http_url);
+    let jwks = section.key("jwks", "The keys that JSON web tokens are signed with (RS, PS, ES256, ES384, EdDSA). One that is taken away is good \
+         for 5 minutes more; a new one within 2 s.").optional("https://id.example/jwks", http_url);
+    let issuer = section.key("jwt_issuer", "The `iss` that tokens must have.").optional("https://id.example", text);
+    let audience = section.key("jwt_audience", "The `aud` that tokens must have.").optional("mediamtx", text);
+    let claim = section
+        .key("jwt_claim", "Where their permissions stand, as MediaMTX reads them.")
+        .text("mediamtx_permissions", text);
+    let doorman = section.key("doorman", "Where MediaMTX asks the agent, with `http` or `jwks`. On loopback.").text(
+        "127.0.0.1:8710",
+        |text| match socket(text)? {
+            address if address.ip().is_loopback() => Ok(address),
+            _ => Err(format!("{text:?} is not on loopback, and passwords go there; choose 127.0.0.1 or [::1]")),
+        },
+    );
+    let open = section
+        .key(
+            "open",
+            "`true`: everybody may publish and watch, so that users can get their logins before the fleet is closed. \
+         `false`: only users may, also while there is none.",
+        )
+        .optional_flag();
     let tables = section.tables("user");
     let is_told = section.has("balancers");
     // All are read, whatever is wrong with one.
@@ -176,17 +187,36 @@ fn origin(text: &str) -> Result<String, String> {
 }
 
 fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(User, Option<UnixMillis>)> {
-    let name = section.optional("name", "none", "gate-camera", name);
-    let password = section.optional("password", "none", "argon2:$argon2id$...", password::check);
-    let until = section.optional("until", "none", "2027-01-31T12:00:00Z", |text| {
+    section.about("All that apply count. In a stream's name `*` stands for any characters, slashes too.");
+    let name = section
+        .key("name", "With `password`. Without both: whoever comes from `networks`.")
+        .optional("gate-camera", name);
+    let password = section
+        .key(
+            "password",
+            "What `mtxfleet hash-password` prints, or a `sha256:` or `argon2:` hash as in MediaMTX's file.",
+        )
+        .optional("argon2:$argon2id$...", password::check);
+    let until = section.key("until", "It gets in no more from then on.").optional("2027-01-31T12:00:00Z", |text| {
         rfc3339::parse(text).ok_or_else(|| format!("{text:?} is no time; write for example \"2027-01-31T12:00:00Z\""))
     });
     if until.flatten().is_some_and(|until| until <= Clock::wall()) {
         // The same text says something else from then on.
         section.note("until", "over");
     }
-    let networks = section.list("networks", |text| text.parse::<Network>());
-    let [publish, watch, recordings] = ["publish", "watch", "recordings"].map(|key| section.list(key, streams));
+    let networks = section
+        .key(
+            "networks",
+            "Where it may come from; with none, anywhere. The client's own address counts, never that of one of \
+         `balancers`.",
+        )
+        .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
+    let publish = section.key("publish", "Streams that it may publish.").list(&["gate/*"], streams);
+    let watch =
+        section.key("watch", "Streams that it may read. Workers and relays need that, too.").list(&["*"], streams);
+    let recordings = section
+        .key("recordings", "Streams that it may play back, at `/v1/playback` of any agent.")
+        .list(&["*"], streams);
     let (name, password, networks) = (name?, password?, networks?);
     let (here, other) = if name.is_some() { ("name", "password") } else { ("password", "name") };
     if name.is_some() != password.is_some() {

@@ -8,9 +8,7 @@ use url::Url;
 /// `[archive]`.
 #[derive(Debug, Clone)]
 pub struct Archive {
-    /// `https://HOST/BUCKET` or `https://BUCKET.HOST`, and a folder of it behind that, or nothing.
     pub url: Url,
-    /// That requests are signed for (that of the machine, or `us-east-1`).
     pub region: Option<String>,
     /// Key and secret (those of the machine's role).
     pub keys: Option<(String, Secret)>,
@@ -18,11 +16,22 @@ pub struct Archive {
 
 /// Outer `None`: an error was noted. `has_recordings`: `mediamtx.recording_dir` is set, or this node records nothing.
 pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Option<Option<Archive>> {
+    section.about(
+        "Object storage with S3's protocol, in which [recordings outlive their \
+         machine](../guide/cameras.md#recordings-that-outlive-their-machine). Alike on every node.",
+    );
     let example = "https://s3.eu-central-1.amazonaws.com/recordings";
-    let url = section.optional("url", "required", example, bucket);
-    let region = section.optional("region", "that of the machine", "eu-central-1", word);
-    let key = section.optional("access_key", "those of the machine's role", "AKIA...", word);
-    let secret = section.secret("secret_key", "secret_key_file", "...", word);
+    let url = section.key("url", "`https://HOST/BUCKET` or `https://BUCKET.HOST`, also with a folder behind it; reached by `HTTPS_PROXY`, if \
+         set. Ingestion nodes need `mediamtx.recording_dir`, too.").otherwise("required in this section").optional(example, bucket);
+    let region = section
+        .key("region", "Which requests are signed for; `us-east-1` where no cloud says it.")
+        .otherwise("that of the machine")
+        .optional("eu-central-1", word);
+    let key = section
+        .key("access_key", "Required but for driver `aws`.")
+        .otherwise("those of the machine's role")
+        .optional("AKIA...", word);
+    let secret = section.key("secret_key", "Beside `access_key`.").secret("secret_key_file", "...", word);
     if !section.is_there() {
         return Some(None);
     }

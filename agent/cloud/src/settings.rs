@@ -50,7 +50,6 @@ pub struct AwsCloud {
     pub metadata_url: Option<Url>,
     pub autoscaling_url: Option<Url>,
     pub elb_url: Option<Url>,
-    /// ARNs of target groups beside those of the Auto Scaling group (none).
     pub target_groups: Vec<String>,
     pub machine: Machine,
 }
@@ -92,16 +91,31 @@ pub fn is_aws(document: &DeTable<'_>) -> bool {
 
 /// Outer `None`: an error was noted. Inner `None`: no cloud. `machine`: where that is for AWS to say.
 pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<Cloud>> {
+    section.about("What [starts and ends machines](cloud.md). Without it the fleet reports and drains only.");
     let drivers = [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws)];
-    let driver = section.optional_choice("driver", &drivers);
+    let driver = section
+        .key("driver", "Processes on this machine, commands of your own, or AWS Auto Scaling groups.")
+        .optional_choice(&drivers);
     let is_aws = driver == Some(Some(Driver::Aws));
-    let url = section.optional("url", "none", "http://127.0.0.1:8770", http_url);
-    let [list, grow, end] = COMMANDS.map(|key| section.list(key, word));
-    let poll_every = section.duration("poll_every", "5s", "100ms"..="10m");
+    let url = section
+        .key("url", "Driver `local`: where `mtxfleet local-cloud` listens.")
+        .optional("http://127.0.0.1:8770", http_url);
+    let list = section
+        .key("list", "Driver `exec`: the program that lists a group, and its arguments.")
+        .list(&["/usr/local/bin/list"], word);
+    let grow = section.key("grow", "The one that sets the size of a group.").list(&["/usr/local/bin/grow"], word);
+    let end = section.key("end", "The one that ends an instance.").list(&["/usr/local/bin/end"], word);
+    let poll_every = section
+        .key("poll_every", "The orchestrator lists its group so often; with driver `aws` the default is 15 s.")
+        .duration("5s", "100ms"..="10m");
     // AWS counts the calls of a whole account. Before the fleet grows the group is listed anew in any case.
     let poll_every = poll_every.map(|every| if is_aws && !section.has("poll_every") { AWS_POLL_EVERY } else { every });
-    let boot_deadline = section.duration("boot_deadline", "10m", "1s"..="1d");
-    let replace_at_most = section.integer("replace_at_most", 3, 1..=1_000);
+    let boot_deadline = section
+        .key("boot_deadline", "An instance counts as launching for so long; one without a node after that is replaced.")
+        .duration("10m", "1s"..="1d");
+    let replace_at_most = section
+        .key("replace_at_most", "Machines replaced in ten minutes: what breaks more of them is not cured by new ones.")
+        .integer(3, 1..=1_000);
     let aws = aws(&section.table("aws"), machine);
 
     let unfit = |keys: &[&str], needs: &str| {
@@ -153,12 +167,20 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
 }
 
 fn aws(section: &Section<'_>, machine: Option<&Machine>) -> Option<AwsCloud> {
-    let url = |key| section.optional(key, "none", "http://127.0.0.1:8771", http_url);
-    let [metadata_url, autoscaling_url, elb_url] = ["metadata_url", "autoscaling_url", "elb_url"].map(url);
-    let target_groups = section.list("target_groups", |text| match text.starts_with("arn:") {
-        true => Ok(text.to_owned()),
-        false => Err(format!("{text:?} is no ARN; write the whole one, arn:aws:elasticloadbalancing:...")),
-    });
+    section.about(
+        "With driver `aws` the metadata service gives what is absent of `node.id`, `advertise`, `zone`, `instance` \
+         and `mediamtx.webrtc_public`.",
+    );
+    let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
+    let metadata_url = url("metadata_url", "Another metadata service; also `AWS_EC2_METADATA_SERVICE_ENDPOINT`.");
+    let autoscaling_url = url("autoscaling_url", "Another endpoint than the region's; also `AWS_ENDPOINT_URL`.");
+    let elb_url = url("elb_url", "The same for load balancers.");
+    let target_groups = section
+        .key("target_groups", "That this node is registered in, beside those attached to its Auto Scaling group.")
+        .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
+            true => Ok(text.to_owned()),
+            false => Err(format!("{text:?} is no ARN; write the whole one, arn:aws:elasticloadbalancing:...")),
+        });
     Some(AwsCloud {
         metadata_url: metadata_url?,
         autoscaling_url: autoscaling_url?,

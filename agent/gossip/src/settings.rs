@@ -15,21 +15,13 @@ use super::{Gossip, GossipSettings, Seed};
 /// `[gossip]`.
 #[derive(Debug, Clone)]
 pub struct GossipSection {
-    /// UDP (`0.0.0.0:7946`).
     pub listen: SocketAddr,
-    /// `host:port` at which other nodes reach it (`node.advertise` and the port of `listen`).
     pub advertise: String,
-    /// `host:port`, or SRV names (none: this node waits for others to come).
     pub seeds: Vec<String>,
-    /// Time between two rounds (200 ms).
     pub interval: Duration,
-    /// Suspicion (phi) at which a node is not chosen as a partner of gossip (8).
     pub suspect_phi: f64,
-    /// A node silent for so long is dead, if another confirms it (4 s).
     pub dead_after: Duration,
-    /// A dead node is forgotten after this (15 min).
     pub dead_node_grace: Duration,
-    /// Names among the seeds are looked up again after this (30 s).
     pub seed_refresh: Duration,
 }
 
@@ -64,15 +56,32 @@ impl GossipSection {
 
 /// `node`: `node.advertise`, where that is good.
 pub fn gossip(section: &Section<'_>, node: Option<&str>) -> Option<GossipSection> {
-    let listen = section.read("listen", &listen_for(node, 7946), socket);
-    let advertise =
-        section.optional("advertise", "`node.advertise` and the port of `listen`", "10.0.0.7:7946", is_host_port);
-    let seeds = section.list("seeds", |text| parsed::<Seed>(text).map(|_| text.trim().to_owned()));
-    let interval = section.duration("interval", "200ms", "20ms"..="10s");
-    let suspect_phi = section.number("suspect_phi", 8.0, 1.0..=100.0);
-    let dead_after = section.duration("dead_after", "4s", "500ms"..="10m");
-    let dead_node_grace = section.duration("dead_node_grace", "15m", "10s"..="7d");
-    let seed_refresh = section.duration("seed_refresh", "30s", "1s"..="1h");
+    section.about("How the nodes know each other.");
+    let listen = section
+        .key("listen", "UDP. The default is `[::]` where `node.advertise` is an IPv6 address.")
+        .text(&listen_for(node, 7946), socket);
+    let advertise = section
+        .key("advertise", "Where other nodes reach it.")
+        .otherwise("`node.advertise` and the port of `listen`")
+        .optional("10.0.0.7:7946", is_host_port);
+    let seeds = section.key("seeds", "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or finds \
+         them in Redis.").list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| parsed::<Seed>(text).map(|_| text.trim().to_owned()));
+    let interval = section.key("interval", "Time between two rounds.").duration("200ms", "20ms"..="10s");
+    let suspect_phi = section
+        .key(
+            "suspect_phi",
+            "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; who \
+         counts as failed does not depend on it.",
+        )
+        .number(8.0, 1.0..=100.0);
+    let dead_after = section.key("dead_after", "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node suspects it, \
+         too.").duration("4s", "500ms"..="10m");
+    let dead_node_grace = section
+        .key("dead_node_grace", "A dead node is forgotten after this. Longer than `dead_after`.")
+        .duration("15m", "10s"..="7d");
+    let seed_refresh = section
+        .key("seed_refresh", "Names among the seeds are looked up again after this.")
+        .duration("30s", "1s"..="1h");
     if let (Some(dead_after), Some(grace)) = (dead_after, dead_node_grace)
         && grace <= dead_after
     {

@@ -12,29 +12,34 @@ use super::CertificateFiles;
 /// `[http]`.
 #[derive(Debug, Clone)]
 pub struct HttpSection {
-    /// TCP (`127.0.0.1:8780`); other nodes and workers reach it only when this is not loopback.
     pub listen: SocketAddr,
-    /// The same through TLS, for people (none).
     pub tls: Option<(SocketAddr, CertificateFiles)>,
-    /// How others reach it (`http://`, `node.advertise` and the port of `listen`).
     pub advertise: Url,
-    /// Bearer tokens of whatever changes something, all good (none: nothing can be changed over HTTP).
     pub tokens: Vec<Secret>,
-    /// Bearer tokens that are good for workers' reports and for recordings only (none).
     pub worker_tokens: Vec<Secret>,
 }
 
 /// `node`: `node.advertise`, where that is good.
 pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
-    let listen = section.read("listen", "127.0.0.1:8780", socket);
+    section.about("The agent's own [HTTP API](http-api.md).");
+    let listen = section
+        .key("listen", "Workers and other nodes ask here: for them it must not be loopback.")
+        .text("127.0.0.1:8780", socket);
     let default = "`http://`, `node.advertise` and the port of `listen`";
-    let advertise = section.optional("advertise", default, "http://10.0.0.7:8780", http_url);
-    let tokens = section.secrets("token", "token_file", "a long random text", token);
-    let worker_tokens = section.secrets("worker_token", "worker_token_file", "a long random text", token);
+    let advertise =
+        section.key("advertise", "How others reach it.").otherwise(default).optional("http://10.0.0.7:8780", http_url);
+    let tokens = section.key("token", "For operators, as `Authorization: Bearer` of whatever changes something: 16 to 512 visible ASCII characters, \
+         or a list of such texts. Without one nothing can be changed over HTTP.").secrets("token_file", "a long random text", token);
+    let worker_tokens = section
+        .key("worker_token", "The same for workers and relays: good for their reports, and for recordings.")
+        .secrets("worker_token_file", "a long random text", token);
     let beside = |text: &str| path(text).map(|path| section.folder().join(path));
-    let tls_listen = section.optional("tls_listen", "none", "0.0.0.0:8743", socket);
-    let certificate = section.optional("certificate", "none", "/etc/mtxfleet/tls.crt", beside);
-    let key = section.optional("certificate_key", "none", "/etc/mtxfleet/tls.key", beside);
+    let tls_listen = section
+        .key("tls_listen", "The API and the status page through TLS, for people and scripts.")
+        .optional("0.0.0.0:8743", socket);
+    let certificate = section.key("certificate", "For `tls_listen`, in PEM: the server's certificate, then those that vouch for it. It is read again when it \
+         changes.").optional("/etc/mtxfleet/tls.crt", beside);
+    let key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
     let tls = match (tls_listen?, certificate?, key?) {
         (None, None, None) => None,
         (Some(listen), Some(certificate), Some(key)) => Some((listen, CertificateFiles { certificate, key })),

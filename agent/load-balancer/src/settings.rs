@@ -10,33 +10,40 @@ use mtxfleet_settings::section::Section;
 /// `[balancer]`, and `[balancer.haproxy]`.
 #[derive(Debug, Clone)]
 pub struct Balancer {
-    /// Under which cameras and viewers reach the fleet for ever; looked up again and again (none).
     pub names: Vec<String>,
-    /// Where these are to lead (none: to whoever asks for agent checks).
     pub addresses: Vec<Network>,
-    /// Where HAProxy's agent checks are answered (`0.0.0.0:8790`).
     pub agent_check: SocketAddr,
-    /// Pollers that must have seen a drain, as `agent-send` names them (none: those seen).
     pub expected_pollers: Vec<String>,
-    /// No new session for so long after the balancers know: then none will come (1 s).
     pub quiet: Duration,
 }
 
 /// `node`: `node.advertise`, where that is good.
 pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Option<Balancer> {
-    let names = section.list("names", host_name);
-    let addresses = section.list("addresses", |text| text.parse::<Network>());
+    let names = section.key("names", "Under which cameras and viewers reach the fleet. Looked up each minute: one that leads to no load balancer \
+         is [a problem](../guide/runbook.md#name_astray).").list(&["live.example"], host_name);
+    let addresses = section.key("addresses", "Where `names` are to lead, if not to where HAProxy asks the agents from: an address that moves between two \
+         balancers, or an outer one.").list(&["10.0.0.3"], |text| text.parse::<Network>());
     let section = section.table("haproxy");
-    let agent_check = section.read("agent_check", &listen_for(node, 8790), socket);
-    let expected_pollers = section.list("expected_pollers", |text| {
-        let text = text.trim();
-        if text.is_empty() {
-            Err("holds an empty name; write what agent-send says, such as \"lb-1/distribution_rtsp/dist-1\"".to_owned())
-        } else {
-            Ok(text.to_owned())
-        }
-    });
-    let quiet = section.duration("quiet", "1s", "0s"..="10m");
+    let agent_check = section
+        .key("agent_check", "Where HAProxy's agent checks are answered; `[::]` as for gossip.")
+        .text(&listen_for(node, 8790), socket);
+    let expected_pollers = section
+        .key(
+            "expected_pollers",
+            "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for those \
+         that asked three times in a row, and 10 s for whoever connected.",
+        )
+        .list(&["lb-1/distribution_rtsp/dist-1"], |text| {
+            let text = text.trim();
+            if text.is_empty() {
+                Err("holds an empty name; write what agent-send says, such as \"lb-1/distribution_rtsp/dist-1\""
+                    .to_owned())
+            } else {
+                Ok(text.to_owned())
+            }
+        });
+    let quiet =
+        section.key("quiet", "And then until no new session has come for so long.").duration("1s", "0s"..="10m");
     Some(Balancer {
         names: names?,
         addresses: addresses?,

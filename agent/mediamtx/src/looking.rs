@@ -29,7 +29,7 @@ pub async fn look_at_server(
     mediamtx: Arc<MediaMtx>,
     clock: Clock,
     every: Duration,
-    glances: bool,
+    glances: impl Fn() -> bool,
     mut pace: watch::Receiver<Pace>,
     looks: mpsc::Sender<Result<ServerSample, ServerProblem>>,
 ) {
@@ -59,7 +59,7 @@ pub async fn look_at_server(
                     }
                     again = false;
                 }
-                () = somebody_comes_or_goes(&mediamtx, &clock, again), if glances => {
+                () = somebody_comes_or_goes(&mediamtx, &clock, again), if glances() => {
                     interval.reset();
                     again = !again;
                 }

@@ -325,7 +325,14 @@ mod tests {
         let mediamtx = Arc::new(mediamtx(&server));
         let (_pace, paces) = watch::channel(Pace::Calm);
         let (looks, mut seen) = mpsc::channel(1);
-        tokio::spawn(look_at_server(Arc::clone(&mediamtx), Clock::start(), Duration::from_secs(1), true, paces, looks));
+        tokio::spawn(look_at_server(
+            Arc::clone(&mediamtx),
+            Clock::start(),
+            Duration::from_secs(1),
+            || true,
+            paces,
+            looks,
+        ));
         tokio::spawn(async move { while seen.recv().await.is_some() {} });
         let (pulls, mut events) = Pulls::start(Arc::clone(&mediamtx), None);
         pulls.order(PullOrders::default());

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use mtxfleet_node::health::ills::HealthSettings;
 use mtxfleet_node::server::readers::AnonymousRtsp;
-use mtxfleet_settings::Credentials;
 use mtxfleet_settings::addresses::{host_port, http_url, is_host_port, path};
 use mtxfleet_settings::section::Section;
+use mtxfleet_settings::{Credentials, units};
 use mtxfleet_wire::{Bitrate, NodeId};
 use url::Url;
 
@@ -24,32 +24,19 @@ const WARM_AT_MOST: usize = 200;
 /// `[mediamtx]`.
 #[derive(Debug, Clone)]
 pub struct MediaMtxSection {
-    /// Its control API (`http://127.0.0.1:9997`).
     pub api: Url,
-    /// Its metrics (`http://127.0.0.1:9998`).
     pub metrics: Url,
-    /// Its playback server, ingestion nodes only (`http://127.0.0.1:9996`).
     pub playback: Url,
-    /// `host:port` at which the agent itself reads (`127.0.0.1:8554`).
     pub rtsp: String,
-    /// Port of its RTSP server as others reach it (the port of `rtsp`).
     pub advertise_rtsp_port: u16,
-    /// For its API (none: it asks nothing of loopback).
     pub credentials: Option<Credentials>,
-    /// Time between two looks at it (1 s).
     pub sample_every: Duration,
-    /// Bound on one look (2 s).
     pub timeout: Duration,
-    /// Outbound bits per second that it is meant to carry at most (1 Gbit/s).
     pub capacity: Bitrate,
-    /// What an RTSP reader without a leg id counts as (worker).
     pub rtsp_readers: AnonymousRtsp,
     pub rendered: ServerFile,
-    /// Folder of its recordings, whose disk is watched (none).
     pub recording_dir: Option<PathBuf>,
-    /// With less free on that disk, in bytes, the node takes nothing new (1 GiB).
     pub min_disk_free: u64,
-    /// Program and arguments that start MediaMTX again (none).
     pub restart_command: Vec<String>,
     pub health: HealthSettings,
 }
@@ -88,34 +75,56 @@ impl MediaMtxSection {
 }
 
 pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
+    section.about("The server beside this agent.");
     let api =
-        section.read("api", "http://127.0.0.1:9997", |text| match http_url(text)? {
+        section.key("api", "MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(text)? {
             url if url.scheme() == "http" && url.username().is_empty() && url.password().is_none() => Ok(url),
             _ => Err("must be plain http, without user and password: these are mediamtx.user and mediamtx.password"
                 .to_owned()),
         });
-    let metrics = section.read("metrics", "http://127.0.0.1:9998", http_url);
-    let playback = section.read("playback", "http://127.0.0.1:9996", http_url);
-    let rtsp = section.read("rtsp", "127.0.0.1:8554", is_host_port);
+    let metrics = section.key("metrics", "Its metrics.").text("http://127.0.0.1:9998", http_url);
+    let playback =
+        section.key("playback", "Its playback server, on ingestion nodes.").text("http://127.0.0.1:9996", http_url);
+    let rtsp = section.key("rtsp", "Where the agent itself reads from it.").text("127.0.0.1:8554", is_host_port);
     let rtsp_port = rtsp.as_deref().map_or(8554, port_of);
-    let advertise_rtsp_port = section.integer_or("advertise_rtsp_port", rtsp_port.into(), "port of `rtsp`", 1..=65_535);
-    let user = section.optional("user", "none", "fleet", not_empty);
-    let password = section.optional("password", "none", "...", not_empty);
+    let advertise_rtsp_port = section
+        .key("advertise_rtsp_port", "Port of its RTSP server as others reach it at `node.advertise`.")
+        .otherwise("port of `rtsp`")
+        .integer(rtsp_port.into(), 1..=65_535);
+    let user = section
+        .key("user", "For its API, where a file of your own asks for another user than the fleet's.")
+        .optional("fleet", not_empty);
+    let password = section.key("password", "Beside `user`.").optional("...", not_empty);
     if section.has("user") != section.has("password") {
         let (here, other) = if section.has("user") { ("user", "password") } else { ("password", "user") };
         section.refuse(here, format!("stands without {other}; write both or none"));
     }
-    let sample_every = section.duration("sample_every", "1s", "100ms"..="1m");
-    let timeout = section.duration("timeout", "2s", "100ms"..="1m");
-    let capacity = section.bitrate("capacity", "1Gbit/s");
+    let sample_every = section.key("sample_every", "Time between two looks at the server. It is never more than 3 s, whatever stands here: other nodes forget a \
+         figure after 10 s.").duration("1s", "100ms"..="1m");
+    let timeout = section.key("timeout", "Bound on one look, and on one disconnection.").duration("2s", "100ms"..="1m");
+    let capacity =
+        section.key("capacity", "Outbound rate that this node is meant to carry at most.").bitrate("1Gbit/s");
     let readers = [("worker", AnonymousRtsp::Worker), ("viewer", AnonymousRtsp::Viewer)];
-    let rtsp_readers = section.choice("rtsp_readers", "worker", &readers);
+    let rtsp_readers = section.key("rtsp_readers", "What a drain takes an RTSP reader for that does not use the library: it is cut off in phase 3, or in phase \
+         4.").choice(&readers);
     let rendered = server_file(section);
-    let recording_dir = section.optional("recording_dir", "none", "/var/lib/mtxfleet/recordings", path);
-    let min_disk_free = section.size("min_disk_free", "1GiB");
-    let restart_command = section.list("restart_command", not_empty);
-    let restart_back_off = section.duration("restart_back_off", "30s", "100ms"..="10m");
-    let disk_patience = section.duration("disk_patience", "10m", "1s"..="1d");
+    let recording_dir = section.key("recording_dir", "Where it records. The disk is watched, and the agent must be able to read the files, which it hands out to \
+         workers.").optional("/var/lib/mtxfleet/recordings", path);
+    let min_disk_free = section
+        .key("min_disk_free", "With less free on that disk the node gets nobody new; what runs goes on.")
+        .text("1GiB", units::size);
+    let restart_command = section
+        .key(
+            "restart_command",
+            "Starts MediaMTX again when it is [ill](../guide/health.md#ill-nodes): run as the agent's user, without a \
+         shell, for 25 s at most.",
+        )
+        .list(&["systemctl", "restart", "mediamtx"], not_empty);
+    let restart_back_off = section.key("restart_back_off", "From the first restart to the second; three times as long to the third and last. Without a command, an ill \
+         node asks to be replaced after four times as long.").duration("30s", "100ms"..="10m");
+    let disk_patience = section
+        .key("disk_patience", "With a full disk the node asks to be replaced after so long.")
+        .duration("10m", "1s"..="1d");
     let restart_command = restart_command?;
     Some(MediaMtxSection {
         api: api?,

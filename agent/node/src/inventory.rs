@@ -1,5 +1,5 @@
 //! The inventory of pulled cameras: a TOML file of its own, or a hash in Redis, read like the configuration, all of its
-//! errors at once. `docs/ref/cameras.md` has every key.
+//! errors at once. `docs/ref/config.md` has every key.
 //!
 //! It is read entry by entry: one that is wrong, or whose name stands twice, is named and left out, and the others are taken.
 //! What is left out goes by its *name* only: the name is placed like any other, so that nodes that read an entry differently
@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mtxfleet_settings::errors::FLEETS_TEXT;
-use mtxfleet_settings::section::{Asked, Reader, Section, parsed};
+use mtxfleet_settings::reference::Reference;
+use mtxfleet_settings::section::{self, Reader, Section, parsed};
 use mtxfleet_settings::{ClusterKey, ConfigError, ConfigErrors, Credentials};
 use mtxfleet_wire::StreamName;
 use url::Url;
@@ -178,7 +179,7 @@ impl Inventory {
     /// Every error of a text that is no list of cameras. What is wrong with single entries is in [`Inventory::problems`].
     pub fn parse(text: &str, file_name: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-        Self::read(Reader::new(text, folder), file_name, key).0
+        Self::read(Reader::new(text, folder), file_name, key)
     }
 
     /// Of the fleet's settings, in which other keys stand, too.
@@ -191,7 +192,7 @@ impl Inventory {
             document.into_inner().into_iter().filter(|(key, _)| key.get_ref() == "camera").collect();
         let reader = Reader::new(text, PathBuf::new()).confined();
         let entries = entries(&reader.root(&cameras), &reader, key);
-        match reader.finish().0 {
+        match reader.finish() {
             errors if errors.is_empty() => Ok(Self::of(entries, FLEETS_TEXT, key)),
             errors => Err(ConfigErrors::new(FLEETS_TEXT, errors)),
         }
@@ -236,7 +237,7 @@ impl Inventory {
             };
             let text = table.to_string();
             let reader = Reader::new(&text, folder.to_owned()).confined();
-            let (cameras, errors) = match Self::read(reader, &place, key).0 {
+            let (cameras, errors) = match Self::read(reader, &place, key) {
                 Ok(one) => {
                     all.has_files |= one.has_password_files;
                     (one.cameras, one.problems.into_errors())
@@ -270,22 +271,27 @@ impl Inventory {
         self.wrong.contains(name) || (self.has_nameless && !self.cameras.contains_key(name))
     }
 
-    /// Also gives every key that was asked for, with its default, for the tests of the documentation.
-    pub fn read(reader: Reader<'_>, file_name: &str, key: &ClusterKey) -> (Result<Self, ConfigErrors>, Vec<Asked>) {
+    /// The keys of a camera.
+    #[must_use]
+    pub fn reference() -> Reference {
+        section::reference(|root| root.tables("camera").iter().for_each(|section| _ = camera(section)))
+    }
+
+    fn read(reader: Reader<'_>, file_name: &str, key: &ClusterKey) -> Result<Self, ConfigErrors> {
         let (document, syntax) = toml::de::DeTable::parse_recoverable(reader.text());
         for error in &syntax {
             reader.syntax(error);
         }
         let entries = entries(&reader.root(document.get_ref()), &reader, key);
-        let (mut errors, asked) = reader.finish();
+        let mut errors = reader.finish();
         if errors.is_empty() {
-            return (Ok(Self::of(entries, file_name, key)), asked);
+            return Ok(Self::of(entries, file_name, key));
         }
         errors.extend(entries.errors);
         if !syntax.is_empty() {
             errors.retain(|error| !error.missing);
         }
-        (Err(ConfigErrors::new(file_name, errors)), asked)
+        Err(ConfigErrors::new(file_name, errors))
     }
 
     fn of(entries: Entries, file_name: &str, key: &ClusterKey) -> Self {
@@ -324,8 +330,7 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
     for section in sections {
         let noted = reader.noted();
         all.has_files |= section.has("password_file");
-        let name = section.required("name", "site/cam1", path_name);
-        let camera = camera(&section, name.clone());
+        let (name, camera) = camera(&section);
         // Refused here and not by [`path_name`]: by its name it is placed, as agents do that still take it.
         if name.as_ref().is_some_and(|name| name.as_str().contains('~')) {
             section.refuse("name", "holds a ~, which MediaMTX takes in no name since 1.17; write - in its place");
@@ -352,12 +357,34 @@ fn entries(root: &Section<'_>, reader: &Reader<'_>, key: &ClusterKey) -> Entries
     all
 }
 
-/// The rest of an entry whose name is read already.
-fn camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
-    let url = section.required("url", "rtsp://10.1.1.20:554/stream1", camera_url);
+/// An entry's name counts also where the rest is wrong.
+fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
+    let name = section
+        .key("name", "The stream, and its path in MediaMTX: up to 256 of `A-Z a-z 0-9 . _ - /`, and unique.")
+        .required("site/cam1", path_name);
+    (name.clone(), named_camera(section, name))
+}
+
+fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
+    section.about(
+        "A camera that the fleet pulls. It stands in the fleet's settings or in an [inventory](cameras.md), never in \
+         `agent.toml`.",
+    );
+    let url = section
+        .key(
+            "url",
+            "`rtsp://` or `rtsps://`, without a login. Write a `#` as `%23`, and a `%` that begins no escape as `%25`.",
+        )
+        .required("rtsp://10.1.1.20:554/stream1", camera_url);
     let as_it_stands = |text: &str| Ok(text.to_owned());
-    let user = section.optional("user", "none", "viewer", as_it_stands);
-    let password = section.secret("password", "password_file", "...", as_it_stands);
+    let user = section
+        .key("user", "For the camera, as it stands: nothing in it is an escape.")
+        .optional("viewer", as_it_stands);
+    let password = section.key("password", "The same; empty where the camera has none.").secret(
+        "password_file",
+        "...",
+        as_it_stands,
+    );
     if section.has("user") != (section.has("password") || section.has("password_file")) {
         let (here, other) = match section.has("user") {
             true => ("user", "password or password_file"),
@@ -366,19 +393,30 @@ fn camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
         };
         section.refuse(here, format!("stands without {other}; write both or none (an empty one is \"\")"));
     }
-    let transport = section.choice("transport", "tcp", &[("tcp", "tcp"), ("udp", "udp")]);
-    let fingerprint = section.optional("fingerprint", "none", "33949e05...", |text| {
-        let fits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if fits {
-            Ok(text.to_owned())
-        } else {
-            Err("must be 64 hexadecimal digits, the SHA-256 of its certificate".into())
-        }
-    });
+    let transport =
+        section.key("transport", "`udp` for cameras that know nothing else.").choice(&[("tcp", "tcp"), ("udp", "udp")]);
+    let fingerprint = section
+        .key("fingerprint", "SHA-256 of the certificate, for `rtsps://` with one that nobody vouches for.")
+        .optional("33949e05...", |text| {
+            let fits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+            if fits {
+                Ok(text.to_owned())
+            } else {
+                Err("must be 64 hexadecimal digits, the SHA-256 of its certificate".into())
+            }
+        });
     let default = "as `pathDefaults`";
-    let absolute_timestamp = section.optional_flag("absolute_timestamp", default);
-    let record = section.optional_flag("record", default);
-    let single_connection = section.flag("single_connection", false);
+    let absolute_timestamp = section
+        .key("absolute_timestamp", "Take the camera's clock instead of the node's (`useAbsoluteTimestamp`).")
+        .otherwise(default)
+        .optional_flag();
+    let record = section
+        .key("record", "Whether its node records it. Workers lose what a crash costs them without.")
+        .otherwise(default)
+        .optional_flag();
+    let single_connection = section
+        .key("single_connection", "The camera serves one connection at a time, and so moves with a gap.")
+        .flag(false);
     Some(Camera {
         name: name?,
         url: url?,

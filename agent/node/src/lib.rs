@@ -272,10 +272,11 @@ impl Node {
     }
 
     /// Goes on with other settings; a drain under way keeps its own.
-    fn follow(&mut self, settings: Settings) {
-        if let Some(orchestrator) = &settings.orchestrator {
-            self.sizing.follow(orchestrator.policy());
-        }
+    fn follow(&mut self, mut settings: Settings) {
+        self.sizing.follow(settings.orchestrator.take());
+        self.sizing.leadership.election.set_candidate(settings.leadership.candidate);
+        let new = |cloud| Cloud::new(cloud, settings.replace, &self.settings.facts);
+        self.sizing.cloud = settings.cloud.map(|cloud| self.sizing.cloud.take().unwrap_or_else(|| new(cloud)));
         self.health.follow(settings.health);
         self.settings = settings.after(&self.settings);
     }

@@ -60,10 +60,11 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The same for a node that ran with `before`: who it is, and what it stood for when it started, stays.
+    /// The same for a node that ran with `before`: who it is stays.
     #[must_use]
     pub fn after(self, before: &Self) -> Self {
         let (id, facts) = (before.id.clone(), NodeFacts { tls: self.facts.tls.clone(), ..before.facts.clone() });
-        Self { id, facts, leadership: before.leadership, orchestrator: None, ..self }
+        let leadership = LeadershipSettings { candidate: self.leadership.candidate, ..before.leadership };
+        Self { id, facts, leadership, ..self }
     }
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::election::{Duty, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
-use mtxfleet_leader::engine::{Metric, NodeView, Outcome, Policy};
+use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
 use mtxfleet_leader::{Manner, Note, Orchestrator, Seen, Steered, distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Token};
@@ -99,11 +99,13 @@ impl Sizing {
         Self { leadership, controls, plans, cloud, orchestrator, started, last, log }
     }
 
-    /// Decides by this policy from now on; one that is as before changes nothing.
-    pub fn follow(&mut self, policy: &Policy) {
-        if let Some(orchestrator) = self.orchestrator.as_mut().filter(|orchestrator| orchestrator.policy() != policy) {
+    /// Decides by the policy of `new` from now on, or not at all. One that is as before changes nothing.
+    pub fn follow(&mut self, new: Option<Orchestrator>) {
+        match (&mut self.orchestrator, new) {
+            (Some(running), Some(new)) if running.policy() == new.policy() => {}
             // It was checked when it was read.
-            let _ = orchestrator.set_policy(policy.clone());
+            (Some(running), Some(new)) => _ = running.set_policy(new.policy().clone()),
+            (running, new) => *running = new,
         }
     }
 

@@ -1,5 +1,5 @@
 //! The keys of a policy: one line for each, from which `[ingestion]` and `[distribution]` are read, `mtxfleet simulate --set`
-//! takes them, and `--set help` shows them. A new key is a field of [`Policy`], a line here, and its rows in `docs/ref`.
+//! takes them, and `--set help` shows them. A new key is a field of [`Policy`] and a line here.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -44,21 +44,21 @@ pub(crate) static KEYS: [Key; 19] = [
     key("max", Field::Nodes(|p| &mut p.max), "nodes in service, at most"),
     key("cameras_per_node", Field::Carries(Metric::Cameras, 1.0..=100_000.0), "cameras that one node carries"),
     key("readers_per_node", Field::Carries(Metric::Readers, 1.0..=1_000_000.0), "viewers and workers that one node carries"),
-    key("inbound_per_node", Field::CarriesBits(Metric::Inbound), "bandwidth that one node receives, where the load has bandwidth"),
-    key("outbound_per_node", Field::CarriesBits(Metric::Outbound), "bandwidth that one node sends, where the load has bandwidth"),
+    key("inbound_per_node", Field::CarriesBits(Metric::Inbound), "bandwidth that one node receives; the figure that asks for the most nodes counts"),
+    key("outbound_per_node", Field::CarriesBits(Metric::Outbound), "bandwidth that one node sends; the figure that asks for the most nodes counts"),
     key("headroom", Field::Number(|p| &mut p.headroom, -0.5..=10.0), "share of the load kept free on top of it"),
-    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "share by which the wanted size must differ"),
-    key("up_window", Field::Time(|p| &mut p.up_window), "more must be wanted this long before nodes are launched"),
+    key("tolerance", Field::Number(|p| &mut p.tolerance, 0.0..=0.5), "share by which the wanted size must differ before anything is done"),
+    key("up_window", Field::Time(|p| &mut p.up_window), "more must be wanted this long before nodes are launched; of cameras 4 s at least, since one that moves counts twice"),
     key("down_window", Field::Time(|p| &mut p.down_window), "less must be wanted all this time before a node is drained"),
     key("assumed_lead", Field::Time(|p| &mut p.lead.assumed), "from a launch to its first reader, until it was measured"),
     key("lag", Field::Time(|p| &mut p.lead.lag), "how old a figure is when it is decided on"),
-    key("slope_window", Field::Time(|p| &mut p.lead.window), "time over which the growth is measured"),
+    key("slope_window", Field::Time(|p| &mut p.lead.window), "time over which the growth is measured; in less than 20 s none is seen"),
     key("shrink_step", Field::Nodes(|p| &mut p.shrink_step), "nodes draining at once, at most"),
     key("grow_step", Field::MostNodes(|p| &mut p.grow_step), "nodes launched by one decision, at most; 0: no limit"),
     key("spare", Field::Number(|p| &mut p.spare, 0.0..=1000.0), "nodes' worth of capacity kept free on top of all; also parts of a node"),
     key("gain", Field::Number(|p| &mut p.lead.gain, 0.0..=10.0), "how much of the growth foreseen within the lead is provided for"),
     key("noise", Field::Number(|p| &mut p.lead.noise, 0.0..=100.0), "standard errors of the slope that count as noise"),
-    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "mean share of all cores above which a fifth is launched, where the load has CPU; 0: never"),
+    key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "mean share of all cores above which the cluster grows by a fifth, and no node goes; 0: CPU is not looked at"),
 ];
 
 /// What of a policy stands in a section; `policy` has the defaults. `None`: an error was noted. `shown_min` is how the
@@ -84,39 +84,38 @@ pub(crate) fn schedules(text: &str, file_name: &str) -> Result<Vec<Schedule>, Co
     let schedules: Vec<Schedule> = sections.iter().filter_map(any).collect();
     drop(sections);
     root.ignore();
-    let errors = reader.finish().0;
+    let errors = reader.finish();
     if errors.is_empty() { Ok(schedules) } else { Err(ConfigErrors::new(file_name, errors)) }
 }
 
 impl Key {
     fn read(&self, section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> Option<()> {
-        let name = self.name;
+        let key = section.key(self.name, self.meaning);
         match &self.field {
             Field::Nodes(at) => {
-                let default = u64::from(*at(policy));
-                let shown = if name == "min" { shown_min.to_owned() } else { default.to_string() };
-                *at(policy) = section.integer_or(name, default, &shown, 1..=1000)? as u32;
+                let key = if self.name == "min" { key.otherwise(shown_min) } else { key };
+                *at(policy) = key.integer(u64::from(*at(policy)), 1..=1000)? as u32;
             }
             Field::MostNodes(at) => {
-                let step = section.integer(name, at(policy).unwrap_or(0).into(), 0..=1000)? as u32;
+                let step = key.integer(at(policy).unwrap_or(0).into(), 0..=1000)? as u32;
                 *at(policy) = Some(step).filter(|step| *step > 0);
             }
-            Field::Number(at, range) => *at(policy) = section.number(name, *at(policy), range.clone())?,
+            Field::Number(at, range) => *at(policy) = key.number(*at(policy), range.clone())?,
             Field::Share(at) => {
-                let share = section.number(name, at(policy).unwrap_or(0.0), 0.0..=1.0)?;
+                let share = key.number(at(policy).unwrap_or(0.0), 0.0..=1.0)?;
                 *at(policy) = Some(share).filter(|share| *share > 0.0);
             }
             Field::Time(at) => {
-                *at(policy) = section.duration(name, &units::show_duration(*at(policy)), "0s"..="1d")?;
+                *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d")?;
             }
             Field::Carries(metric, range) => {
                 if let Some(per_node) = carried(policy, *metric) {
-                    *per_node = section.number(name, *per_node, range.clone())?;
+                    *per_node = key.number(*per_node, range.clone())?;
                 }
             }
             Field::CarriesBits(metric) => {
                 if let Some(per_node) = carried(policy, *metric) {
-                    *per_node = section.bitrate(name, &show_bits(*per_node))?.0 as f64;
+                    *per_node = key.bitrate(&show_bits(*per_node))?.0 as f64;
                 }
             }
         }

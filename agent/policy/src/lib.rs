@@ -14,6 +14,7 @@ use mtxfleet_wire::Role;
 /// The policy in `[ingestion]` or `[distribution]`; what does not stand there is as in `policy`. At least `least` nodes are to
 /// stay in service whoever drains one, as `cluster.min_ROLE` says; `None`: nobody knows how many.
 pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Option<u32>) -> Option<Policy> {
+    section.about("How this cluster is [sized](simulate.md#the-rule).");
     let least_key = format!("cluster.min_{role}");
     policy.min = least.unwrap_or(policy.min).max(1);
     let policy = keys::read(section, policy, &format!("`{least_key}`"));
@@ -50,16 +51,24 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Opti
 
 /// `[[ingestion.schedule]]`, `[[distribution.schedule]]`. `nodes` and `spare`: what may be written.
 pub fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclusive<f64>) -> Option<Schedule> {
+    section.about("Other bounds at certain times.");
     let text = |text: &str| Ok(text.to_owned());
-    let name = section.required("name", "match day", text);
-    let cron = section.required("cron", "0 14 * * 6", text);
-    let time_zone = section.read("time_zone", "UTC", text);
-    let lasts = section.required("lasts", "6h", units::duration);
+    let name = section.key("name", "Named in decisions.").required("match day", text);
+    let cron = section
+        .key("cron", "When it begins: minute, hour, day of the month, month, day of the week.")
+        .required("0 14 * * 6", text);
+    let time_zone = section
+        .key("time_zone", "Of `cron`, such as `Europe/Berlin`; daylight saving time is followed.")
+        .text("UTC", text);
+    let lasts =
+        section.key("lasts", "It holds for so long from each beginning: 1m to 31d.").required("6h", units::duration);
     // Those that are absent are as the policy has them.
-    let min = section.optional_integer("min", nodes.clone());
-    let max = section.optional_integer("max", nodes);
-    let spare = section.optional_number("spare", spare);
-    let inhibit_scale_down = section.flag("inhibit_scale_down", false);
+    let min = section
+        .key("min", "In the place of the policy's while it holds; of several schedules the most.")
+        .optional_integer(nodes.clone());
+    let max = section.key("max", "The same.").optional_integer(nodes);
+    let spare = section.key("spare", "The same.").optional_number(spare);
+    let inhibit_scale_down = section.key("inhibit_scale_down", "Nothing shrinks while it holds.").flag(false);
     Some(Schedule {
         name: name?,
         cron: cron?,
@@ -90,7 +99,7 @@ pub fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> R
         Role::Distribution => "min_distribution",
     };
     // A section alone says nothing of the cluster; in a whole file the key has its default.
-    let least = if cluster.is_there() { cluster.integer(min, defaults.min.into(), 0..=1000) } else { None };
+    let least = if cluster.is_there() { cluster.key(min, "").integer(defaults.min.into(), 0..=1000) } else { None };
     let least = least.map(|nodes| nodes as u32);
     cluster.ignore();
     let section = root.table(role.as_str());
@@ -100,7 +109,7 @@ pub fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> R
     let read = policy(&section, role, defaults, least);
     drop(section);
     root.ignore();
-    match (read, reader.finish().0) {
+    match (read, reader.finish()) {
         (Some(policy), errors) if errors.is_empty() => Ok(policy),
         (_, errors) => Err(ConfigErrors::new(file_name, errors)),
     }

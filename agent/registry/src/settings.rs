@@ -16,17 +16,11 @@ use super::{Registry, RegistryEvent, RegistryHandle, RegistrySettings};
 /// `[registry]`.
 #[derive(Debug, Clone)]
 pub struct RegistrySection {
-    /// `redis://[user:password@]host:port[/db]`, or `rediss://` (none: no registry). It may hold a password.
     pub url: Option<Secret>,
-    /// PEM file of who may vouch for a server behind `rediss://` (none: those that this machine trusts).
     pub authority: Option<PathBuf>,
-    /// Bound on a connection attempt and on each command (2 s).
     pub timeout: Duration,
-    /// Events kept in the event log, about (10,000).
     pub event_log_length: usize,
-    /// How long an orchestrator's lease lasts; it is renewed four times in it (6 s).
     pub lease_ttl: Duration,
-    /// Replicas that must have a lease before it counts (0).
     pub wait_replicas: u32,
 }
 
@@ -55,7 +49,9 @@ impl RegistrySection {
 }
 
 pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
-    let url = section.optional("url", "none", "redis://10.0.0.5:6379", |text| {
+    section.about("[Redis](registry.md), where orchestrators are elected and the outside world sees the fleet.");
+    let url = section.key("url", "`redis://[USER:PASSWORD@]HOST:PORT[/DB]`, `rediss://` for TLS, or [Sentinels](registry.md); write an `@` in \
+         the password as `%40`. Without it the fleet works by gossip alone.").optional("redis://10.0.0.5:6379", |text| {
         // The text is not repeated in the error: it may hold a password.
         let wrong = "is no Redis address; write for example \"redis://10.0.0.5:6379\", rediss:// for TLS, or \
                      redis+sentinel://HOST:PORT,HOST:PORT/NAME";
@@ -63,7 +59,9 @@ pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
         let fits = matches!(scheme, Some("redis" | "rediss")) && Redis::open(text, None).is_ok();
         if fits { Ok(Secret::new(text)) } else { Err(wrong.to_owned()) }
     });
-    let authority = section.optional("authority", "none", "/etc/mtxfleet/redis-ca.pem", |text| {
+    let authority = section.key("authority", "Who may vouch for a server behind `rediss://`, in PEM, in the place of those that this machine trusts; read \
+         again for each connection. A self-signed certificate needs `basicConstraints=critical,CA:FALSE` and a \
+         `subjectAltName`.").optional("/etc/mtxfleet/redis-ca.pem", |text| {
         path(text).map(|path| section.folder().join(path))
     });
     if let (Some(url), Some(Some(file))) = (&url, &authority) {
@@ -72,10 +70,18 @@ pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
             Some(opened) => _ = opened.map_err(|error| section.refuse("authority", error.to_string())),
         }
     }
-    let timeout = section.duration("timeout", "2s", "100ms"..="1m");
-    let event_log_length = section.integer("event_log_length", 10_000, 100..=10_000_000);
-    let lease_ttl = section.duration("lease_ttl", "6s", "1s"..="1m");
-    let wait_replicas = section.integer("wait_replicas", 0, 0..=16);
+    let timeout =
+        section.key("timeout", "Bound on a connection attempt and on each command.").duration("2s", "100ms"..="1m");
+    let event_log_length = section.key("event_log_length", "Events kept, about.").integer(10_000, 100..=10_000_000);
+    let lease_ttl = section
+        .key(
+            "lease_ttl",
+            "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and a \
+         second. With a `[cloud]` 5 s at least.",
+        )
+        .duration("6s", "1s"..="1m");
+    let wait_replicas = section.key("wait_replicas", "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and has two \
+         replicas: with one, nobody leads while that is away.").integer(0, 0..=16);
     Some(RegistrySection {
         url: url?,
         authority: authority?,

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use mtxfleet_relay::Place;
+use mtxfleet_relay::{Place, Source};
 use mtxfleet_wire::StreamName;
 
 use super::Shared;
@@ -54,7 +54,7 @@ enum End {
     Garbage,
     Oversize,
     /// The stream itself is the answer: the connection is the relay's from now on, with the question.
-    Relayed(Place),
+    Relayed(Arc<Source>, Place),
 }
 
 impl From<io::Error> for End {
@@ -88,11 +88,7 @@ impl Connection {
         let shared = Arc::clone(&self.shared);
         match end {
             End::Closed => {}
-            End::Relayed(place) => {
-                if let Some(source) = &shared.source {
-                    source.adopt(place, self.stream, &self.buffer);
-                }
-            }
+            End::Relayed(source, place) => source.adopt(place, self.stream, &self.buffer),
             End::Slow => shared.counters.refused_slow.add(),
             End::Garbage => self.refuse(&shared.counters.refused_garbage).await,
             End::Oversize => self.refuse(&shared.counters.refused_oversize).await,
@@ -162,10 +158,10 @@ impl Connection {
             Found::At(owner) => {
                 shared.counters.sent.store(true, Ordering::Relaxed);
                 let (vouched, is_tls) = (Vouched::of(&owner), owner.tls || presence == Presence::HasThroughTls);
-                if let Some(source) = shared.source.as_ref().filter(|_| vouched.is_some() || !is_tls) {
+                if let Some(source) = shared.source().filter(|_| vouched.is_some() || !is_tls) {
                     if let Some(place) = source.place() {
                         shared.counters.relayed.add();
-                        return Err(End::Relayed(place));
+                        return Err(End::Relayed(source, place));
                     }
                     shared.counters.relay_full.add();
                 }
@@ -242,7 +238,7 @@ impl Shared {
     /// What is relayed follows its owner by itself.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {
-            Found::At(owner) if self.source.is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
+            Found::At(owner) if self.source().is_some() && can_be_relayed(owner) && !owner.dead => Presence::Has,
             Found::At(owner) => presence::ask(owner, stream, &self.settings.node, &self.settings.login).await,
             Found::Own | Found::Nowhere => Presence::Lacks,
         }

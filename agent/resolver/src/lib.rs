@@ -25,8 +25,8 @@ mod vouched;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -58,17 +58,6 @@ pub struct ResolverSettings {
     /// What owners' servers ask for.
     pub login: Credentials,
     pub limits: ResolverLimits,
-    /// Streams are served instead of redirected.
-    pub relay: Option<RelaySettings>,
-}
-
-/// How streams are served.
-#[derive(Debug, Clone)]
-pub struct RelaySettings {
-    /// What the owners' servers ask for.
-    pub credentials: mtxfleet_ai_client::Credentials,
-    /// At a time. MediaMTX is redirected for those beyond.
-    pub max_streams: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -110,10 +99,8 @@ pub enum ResolverError {
 /// The responder. Dropping it closes the listener and every connection.
 #[derive(Debug)]
 pub struct Resolver {
-    local: SocketAddr,
     owners: watch::Sender<Owners>,
-    counters: Arc<Counters>,
-    source: Option<Arc<Source>>,
+    shared: Arc<Shared>,
     task: AbortHandle,
 }
 
@@ -123,12 +110,30 @@ struct Shared {
     settings: ResolverSettings,
     local: SocketAddr,
     held: HeldQuestions,
-    counters: Arc<Counters>,
-    source: Option<Arc<Source>>,
+    counters: Counters,
+    relays: Mutex<Relays>,
+}
+
+#[derive(Debug, Default)]
+struct Relays {
+    /// For new questions, with the most streams that it takes.
+    now: Option<(usize, Arc<Source>)>,
+    /// They go on with what they have.
+    earlier: Vec<Arc<Source>>,
+}
+
+impl Shared {
+    fn relays(&self) -> MutexGuard<'_, Relays> {
+        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn source(&self) -> Option<Arc<Source>> {
+        self.relays().now.as_ref().map(|(_, source)| Arc::clone(source))
+    }
 }
 
 impl Resolver {
-    /// Knows no owner yet.
+    /// Knows no owner yet, and redirects.
     ///
     /// # Errors
     /// When the address cannot be bound, or is not on loopback.
@@ -141,20 +146,36 @@ impl Resolver {
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         let (owners, known) = watch::channel(Owners::default());
-        let counters = Arc::<Counters>::default();
         let connections = settings.limits.connections;
         let held = HeldQuestions::new(settings.limits.held_per_stream, connections - connections / 4);
-        let source =
-            settings.relay.clone().map(|relay| Arc::new(relaying::source(relay, &settings, known.clone(), local)));
         let shared =
-            Arc::new(Shared { settings, local, held, counters: Arc::clone(&counters), source: source.clone() });
-        let task = tokio::spawn(serve(listener, known, shared)).abort_handle();
-        Ok(Self { local, owners, counters, source, task })
+            Arc::new(Shared { settings, local, held, counters: Counters::default(), relays: Mutex::default() });
+        let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
+        Ok(Self { owners, shared, task })
+    }
+
+    /// From now on so many streams at a time are served instead of redirected; `None`: none. Those that are served already go on.
+    pub fn relay(&self, max_streams: Option<usize>) {
+        let Relays { now, earlier } = &mut *self.shared.relays();
+        if now.as_ref().map(|(most, _)| *most) != max_streams {
+            earlier.retain(|source| source.totals().streams > 0);
+            earlier.extend(now.take().map(|(_, source)| source));
+            let source =
+                |most| relaying::source(most, &self.shared.settings, self.owners.subscribe(), self.shared.local);
+            *now = max_streams.map(|most| (most, Arc::new(source(most))));
+        }
+    }
+
+    /// Whether some stream would end with this process.
+    #[must_use]
+    pub fn carries_streams(&self) -> bool {
+        let Relays { now, earlier } = &*self.shared.relays();
+        now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.totals().streams > 0)
     }
 
     #[must_use]
-    pub const fn local_addr(&self) -> SocketAddr {
-        self.local
+    pub fn local_addr(&self) -> SocketAddr {
+        self.shared.local
     }
 
     /// The whole list each time. Nothing else is ever pointed at.
@@ -173,18 +194,18 @@ impl Resolver {
     /// What is relayed; `None` where nothing is.
     #[must_use]
     pub fn relayed(&self) -> Option<Totals> {
-        self.source.as_ref().map(|source| source.totals())
+        self.shared.source().map(|source| source.totals())
     }
 
     /// Whether MediaMTX was sent to an owner, or given its stream, since this was asked last.
     #[must_use]
     pub fn has_sent(&self) -> bool {
-        self.counters.sent.swap(false, Ordering::Relaxed)
+        self.shared.counters.sent.swap(false, Ordering::Relaxed)
     }
 
     #[must_use]
     pub fn counters(&self) -> ResolverCounters {
-        self.counters.snapshot()
+        self.shared.counters.snapshot()
     }
 }
 

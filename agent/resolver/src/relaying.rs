@@ -11,20 +11,21 @@ use mtxfleet_relay::{Source, SourceConfig};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::sync::watch;
 
+use super::ResolverSettings;
 use super::owners::{Found, Owners};
 use super::vouched::Vouched;
-use super::{RelaySettings, ResolverSettings};
 
 /// `known` are the owners as the resolver knows them; this node itself is never read from.
 pub(super) fn source(
-    relay: RelaySettings,
+    max_streams: usize,
     settings: &ResolverSettings,
     known: watch::Receiver<Owners>,
     resolver: SocketAddr,
 ) -> Source {
     let node = settings.node.clone();
     let own = Own { node: node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
-    let entrance = Arc::new(ToOwners { known: known.clone(), login: relay.credentials.clone() });
+    let login = Credentials { user: settings.login.user.clone(), password: settings.login.password.clone() };
+    let entrance = Arc::new(ToOwners { known: known.clone(), login: login.clone() });
     let find = move |stream: &StreamName| {
         let mut known = known.clone();
         let first = own.find(&mut known, stream)?;
@@ -33,12 +34,7 @@ pub(super) fn source(
         tokio::spawn(follow(tell, known, own, stream));
         Some(owner)
     };
-    let config = SourceConfig {
-        node,
-        credentials: Some(relay.credentials),
-        entrance: Some(entrance),
-        max_streams: relay.max_streams,
-    };
+    let config = SourceConfig { node, credentials: Some(login), entrance: Some(entrance), max_streams };
     Source::new(config, Box::new(find))
 }
 

@@ -35,7 +35,6 @@ fn settings() -> ResolverSettings {
         own_rtsp: "127.10.0.9:8554".to_owned(),
         login: mtxfleet_settings::Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
         limits: ResolverLimits { hold: Duration::from_millis(100), ..ResolverLimits::default() },
-        relay: None,
     }
 }
 

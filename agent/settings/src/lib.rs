@@ -5,6 +5,7 @@ pub mod addresses;
 pub mod cluster_key;
 mod credentials;
 pub mod errors;
+pub mod reference;
 pub mod secret;
 pub mod section;
 pub mod units;

@@ -1,29 +1,21 @@
 //! One table of the file, read key by key. Errors are noted and reading goes on; `None` says that one was.
 
+mod key;
 mod secrets;
 
 use std::cell::RefCell;
 use std::fmt::Display;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
 
-use mtxfleet_wire::Bitrate;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+pub use self::key::Key;
 use super::errors::{ConfigError, ConfigErrors};
-use super::units;
+use super::reference::{Reference, SectionEntry};
 use super::values::Values;
-
-/// A key that was asked for, and its default as the documentation shows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
-    pub section: String,
-    pub key: &'static str,
-    pub default: String,
-}
 
 /// What all sections of one file share.
 #[derive(Debug)]
@@ -35,7 +27,8 @@ pub struct Reader<'a> {
     /// Whether files with secrets are read that lie elsewhere.
     is_confined: bool,
     errors: RefCell<Vec<ConfigError>>,
-    asked: RefCell<Vec<Asked>>,
+    /// Only for [`reference`].
+    reference: Option<RefCell<Reference>>,
     values: RefCell<Values>,
 }
 
@@ -47,7 +40,7 @@ impl<'a> Reader<'a> {
             folder,
             is_confined: false,
             errors: RefCell::default(),
-            asked: RefCell::default(),
+            reference: None,
             values: RefCell::default(),
         }
     }
@@ -87,8 +80,8 @@ impl<'a> Reader<'a> {
     }
 
     /// All that was noted, once every section is dropped.
-    pub fn finish(&self) -> (Vec<ConfigError>, Vec<Asked>) {
-        (self.errors.take(), self.asked.take())
+    pub fn finish(&self) -> Vec<ConfigError> {
+        self.errors.take()
     }
 
     /// What stood under every key that was asked for.
@@ -121,10 +114,17 @@ pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(&Section<'_>) -> O
     let reader = Reader::new(text, folder);
     syntax.iter().for_each(|error| reader.syntax(error));
     let value = read(&reader.root(document.get_ref()));
-    match (value, reader.finish().0) {
+    match (value, reader.finish()) {
         (Some(value), errors) if errors.is_empty() => Ok(value),
         (_, errors) => Err(ConfigErrors::new(file_name, errors)),
     }
+}
+
+/// Every key that `read` asks for, with what it says of it.
+pub fn reference(read: impl FnOnce(&Section<'_>)) -> Reference {
+    let reader = Reader { reference: Some(RefCell::default()), ..Reader::new("", PathBuf::new()) };
+    read(&reader.root(&DeTable::new()));
+    reader.reference.map(RefCell::into_inner).unwrap_or_default()
 }
 
 /// A table, or one that is absent and so has all defaults. Keys that nobody asked for are errors when it is dropped.
@@ -138,6 +138,22 @@ pub struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
+    /// What the section is for, as the reference says it above its keys.
+    pub fn about(&self, text: &'static str) {
+        self.entry(|entry| entry.about = text);
+    }
+
+    /// A key, with what it means as the reference says it.
+    pub fn key<'s>(&'s self, name: &'static str, meaning: &'s str) -> Key<'s, 'a> {
+        Key::new(self, name, meaning)
+    }
+
+    fn entry(&self, fill: impl FnOnce(&mut SectionEntry)) {
+        if let Some(reference) = &self.reader.reference {
+            fill(reference.borrow_mut().section(&self.path));
+        }
+    }
+
     pub fn table(&self, key: &'static str) -> Section<'a> {
         self.known.borrow_mut().push(key);
         let mut section = self.absent(key);
@@ -156,6 +172,11 @@ impl<'a> Section<'a> {
     /// Tables written as `[[key]]`.
     pub fn tables(&self, key: &'static str) -> Vec<Section<'a>> {
         self.known.borrow_mut().push(key);
+        if self.reader.reference.is_some() {
+            let one = self.absent(key);
+            one.entry(|entry| entry.is_repeated = true);
+            return vec![one];
+        }
         let Some(value) = self.table.and_then(|table| table.get(key)) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
             self.wrong(key, Some(value.span()), format!("is {}; write tables [[{key}]]", kind(value.get_ref())));
@@ -177,8 +198,7 @@ impl<'a> Section<'a> {
     }
 
     fn absent(&self, key: &str) -> Section<'a> {
-        let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
-        Section { reader: self.reader, table: None, path, at: None, known: RefCell::default() }
+        Section { reader: self.reader, table: None, path: self.path_of(key), at: None, known: RefCell::default() }
     }
 
     /// Whether the table itself stands in the file.
@@ -193,7 +213,7 @@ impl<'a> Section<'a> {
 
     /// What stands under this key means this now, by which it is compared.
     pub fn note(&self, key: &str, means: &str) {
-        self.reader.values.borrow_mut().note(self.key(key), means);
+        self.reader.values.borrow_mut().note(self.path_of(key), means);
     }
 
     /// An error of this key that more than one value make together.
@@ -204,138 +224,15 @@ impl<'a> Section<'a> {
 
     /// A required key that may stand under either of two names, and stands under none.
     pub fn absent_key(&self, key: &str, problem: &str) {
-        self.reader.note(self.at.clone(), self.key(key), problem.to_owned(), true);
+        self.reader.note(self.at.clone(), self.path_of(key), problem.to_owned(), true);
     }
 
     fn wrong(&self, key: &str, at: Option<Range<usize>>, problem: String) {
-        self.reader.note(at, self.key(key), problem, false);
+        self.reader.note(at, self.path_of(key), problem, false);
     }
 
-    fn key(&self, key: &str) -> String {
+    fn path_of(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
-    }
-
-    fn ask(&self, key: &'static str, default: &str) -> Option<&'a Spanned<DeValue<'a>>> {
-        self.known.borrow_mut().push(key);
-        let asked = Asked { section: self.path.clone(), key, default: default.to_owned() };
-        let mut all = self.reader.asked.borrow_mut();
-        if !all.contains(&asked) {
-            all.push(asked);
-        }
-        let value = self.table.and_then(|table| table.get(key));
-        let text = match value {
-            Some(value) => plain(value.get_ref()),
-            // Nobody can write this.
-            None if matches!(default, "none" | "required") => "\0".to_owned(),
-            None => default.to_owned(),
-        };
-        self.reader.values.borrow_mut().note(self.key(key), &text);
-        value
-    }
-
-    /// Outer `None`: an error was noted. Inner `None`: the key is absent.
-    fn text_value(&self, key: &'static str, default: &str, example: &str) -> Option<Option<(&'a str, Range<usize>)>> {
-        let Some(value) = self.ask(key, default) else { return Some(None) };
-        match value.get_ref() {
-            DeValue::String(text) => Some(Some((text, value.span()))),
-            // Not repeated: it may be a password.
-            other => {
-                let problem = format!("is {}; write a text in quotes, for example {example:?}", kind(other));
-                self.wrong(key, Some(value.span()), problem);
-                None
-            }
-        }
-    }
-
-    /// A text that `parse` makes sense of, with a default, which must be valid.
-    pub fn read<T>(&self, key: &'static str, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
-        match self.text_value(key, default, default)? {
-            Some((text, span)) => self.accept(key, span, parse(text)),
-            None => match parse(default) {
-                Ok(value) => Some(value),
-                Err(problem) => {
-                    self.refuse(key, format!("the default {default:?} does not do: {problem}; set this key"));
-                    None
-                }
-            },
-        }
-    }
-
-    /// A text that must be there; `example` is shown when it is not.
-    pub fn required<T>(
-        &self,
-        key: &'static str,
-        example: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Option<T> {
-        if let Some((text, span)) = self.text_value(key, "required", example)? {
-            return self.accept(key, span, parse(text));
-        }
-        self.absent_key(key, &format!("is missing; write for example {key} = {example:?}"));
-        None
-    }
-
-    /// A text that may be absent. Outer `None`: an error was noted.
-    pub fn optional<T>(
-        &self,
-        key: &'static str,
-        default: &str,
-        example: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Option<Option<T>> {
-        match self.text_value(key, default, example)? {
-            Some((text, span)) => self.accept(key, span, parse(text)).map(Some),
-            None => Some(None),
-        }
-    }
-
-    /// One of a few words.
-    pub fn choice<T: Copy>(&self, key: &'static str, default: &str, choices: &[(&str, T)]) -> Option<T> {
-        self.read(key, default, |text| find(text, choices))
-    }
-
-    /// One of a few words, or none. Outer `None`: an error was noted.
-    pub fn optional_choice<T: Copy>(&self, key: &'static str, choices: &[(&str, T)]) -> Option<Option<T>> {
-        self.optional(key, "none", choices[0].0, |text| find(text, choices))
-    }
-
-    pub fn required_choice<T: Copy>(&self, key: &'static str, choices: &[(&str, T)]) -> Option<T> {
-        self.required(key, choices[0].0, |text| find(text, choices))
-    }
-
-    pub fn duration(&self, key: &'static str, default: &str, range: RangeInclusive<&str>) -> Option<Duration> {
-        let bound = |text: &str| units::duration(text).expect("a range in the source is valid");
-        let (least, most) = (bound(range.start()), bound(range.end()));
-        self.read(key, default, |text| {
-            let value = units::duration(text)?;
-            let (low, high) = (units::show_duration(least), units::show_duration(most));
-            if (least..=most).contains(&value) {
-                Ok(value)
-            } else {
-                Err(format!("{text:?} is out of range; give {low} to {high}"))
-            }
-        })
-    }
-
-    pub fn bitrate(&self, key: &'static str, default: &str) -> Option<Bitrate> {
-        self.read(key, default, |text| {
-            units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be over 0".to_owned()) })
-        })
-    }
-
-    pub fn size(&self, key: &'static str, default: &str) -> Option<u64> {
-        self.read(key, default, units::size)
-    }
-
-    /// `true` or `false`.
-    pub fn flag(&self, key: &'static str, default: bool) -> Option<bool> {
-        self.flag_or(key, default, &default.to_string())
-    }
-
-    /// A flag whose default is not this program's. Outer `None`: an error was noted.
-    pub fn optional_flag(&self, key: &'static str, shown: &str) -> Option<Option<bool>> {
-        let value = self.flag_or(key, false, shown)?;
-        Some(self.has(key).then_some(value))
     }
 
     /// Where files are sought that this one names.
@@ -351,100 +248,6 @@ impl<'a> Section<'a> {
     /// Drops it without a word on its keys.
     pub fn ignore(mut self) {
         self.table = None;
-    }
-
-    /// `shown` is how the documentation calls a default that depends on other keys.
-    pub fn flag_or(&self, key: &'static str, default: bool, shown: &str) -> Option<bool> {
-        let Some(value) = self.ask(key, shown) else { return Some(default) };
-        if let DeValue::Boolean(flag) = value.get_ref() {
-            return Some(*flag);
-        }
-        let problem = format!("is {}; write true or false, without quotes", kind(value.get_ref()));
-        self.wrong(key, Some(value.span()), problem);
-        None
-    }
-
-    pub fn integer(&self, key: &'static str, default: u64, range: RangeInclusive<u64>) -> Option<u64> {
-        self.integer_or(key, default, &default.to_string(), range)
-    }
-
-    /// `shown` is how the documentation calls a default that depends on other keys.
-    pub fn integer_or(&self, key: &'static str, default: u64, shown: &str, range: RangeInclusive<u64>) -> Option<u64> {
-        let Some(value) = self.ask(key, shown) else { return Some(default) };
-        let number = match value.get_ref() {
-            DeValue::Integer(number) => i128::from_str_radix(number.as_str(), number.radix()).ok(),
-            _ => None,
-        };
-        let (least, most) = range.clone().into_inner();
-        match number.and_then(|number| u64::try_from(number).ok()).filter(|number| range.contains(number)) {
-            Some(number) => Some(number),
-            None => {
-                let what = describe(value.get_ref());
-                let problem =
-                    format!("{what} does not do; write a whole number from {least} to {most}, without quotes");
-                self.wrong(key, Some(value.span()), problem);
-                None
-            }
-        }
-    }
-
-    /// A whole number that may be absent. Outer `None`: an error was noted.
-    pub fn optional_integer(&self, key: &'static str, range: RangeInclusive<u64>) -> Option<Option<u64>> {
-        let number = self.integer_or(key, 0, "none", range)?;
-        Some(self.has(key).then_some(number))
-    }
-
-    /// The same for any number.
-    pub fn optional_number(&self, key: &'static str, range: RangeInclusive<f64>) -> Option<Option<f64>> {
-        let number = self.number_or(key, 0.0, "none", range)?;
-        Some(self.has(key).then_some(number))
-    }
-
-    pub fn number(&self, key: &'static str, default: f64, range: RangeInclusive<f64>) -> Option<f64> {
-        self.number_or(key, default, &default.to_string(), range)
-    }
-
-    fn number_or(&self, key: &'static str, default: f64, shown: &str, range: RangeInclusive<f64>) -> Option<f64> {
-        let Some(value) = self.ask(key, shown) else { return Some(default) };
-        let number = match value.get_ref() {
-            DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix()).ok().map(|n| n as f64),
-            DeValue::Float(number) => number.as_str().parse().ok(),
-            _ => None,
-        };
-        if let Some(number) = number.filter(|number| range.contains(number)) {
-            return Some(number);
-        }
-        let (least, most) = range.into_inner();
-        let what = describe(value.get_ref());
-        let problem = format!("{what} does not do; write a number from {least} to {most}, without quotes");
-        self.wrong(key, Some(value.span()), problem);
-        None
-    }
-
-    /// A list of texts (empty); every wrong item is named.
-    pub fn list<T>(&self, key: &'static str, parse: impl Fn(&str) -> Result<T, String>) -> Option<Vec<T>> {
-        let Some(value) = self.ask(key, "[]") else { return Some(Vec::new()) };
-        let DeValue::Array(items) = value.get_ref() else {
-            let problem = format!("is {}; write a list such as [\"a\", \"b\"]", kind(value.get_ref()));
-            self.wrong(key, Some(value.span()), problem);
-            return None;
-        };
-        let mut all = Some(Vec::new());
-        for item in items.iter() {
-            let parsed = match item.get_ref() {
-                DeValue::String(text) => parse(text),
-                other => Err(format!("holds {}; write texts in quotes", kind(other))),
-            };
-            match (self.accept(key, item.span(), parsed), &mut all) {
-                (Some(value), Some(list)) => list.push(value),
-                _ => all = None,
-            }
-        }
-        all
-    }
-
-    fn accept<T>(&self, key: &str, span: Range<usize>, parsed: Result<T, String>) -> Option<T> {
-        parsed.map_err(|problem| self.wrong(key, Some(span), problem)).ok()
     }
 }
 
@@ -470,12 +273,6 @@ impl Drop for Section<'_> {
 /// For `FromStr` types whose errors say what to write.
 pub fn parsed<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
     text.parse().map_err(|error: T::Err| error.to_string())
-}
-
-fn find<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
-    let names: Vec<String> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();
-    let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
-    found.ok_or_else(|| format!("{text:?} is not known; write {}", names.join(" or ")))
 }
 
 fn kind(value: &DeValue<'_>) -> &'static str {

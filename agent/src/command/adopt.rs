@@ -59,13 +59,9 @@ impl Adopt {
         };
         let ((), who) = change(&api, &format!("{keys} of {}", config.node.id), put).await?;
         replace(&self.config, &own.to_string(), SECRET).with_context(|| format!("{shown} cannot be written"))?;
-        let reloaded = api.of_node(Some(&config.node.id)).await?.order_reload().await?;
-        let restart = match reloaded.needs_restart.is_empty() {
-            true => String::new(),
-            false => format!(" Restart its agent for {}.", reloaded.needs_restart.join(", ")),
-        };
+        api.of_node(Some(&config.node.id)).await?.order_reload().await?;
         say(format!(
-            "The fleet's settings have now: {keys}\n{shown} has them no more.{restart} {who}\nRun this on the other nodes, too.\n"
+            "The fleet's settings have now: {keys}\n{shown} has them no more. {who}\nRun this on the other nodes, too.\n"
         ))
     }
 }

@@ -64,6 +64,12 @@ impl Api {
         self.get("/v1/fleet").await
     }
 
+    /// When this agent started, once it says so.
+    pub async fn started(&self) -> anyhow::Result<Option<mtxfleet_wire::UnixMillis>> {
+        let node: MemberView = self.get("/v1/node").await?;
+        Ok(node.facts.map(|facts| facts.started))
+    }
+
     /// What the node whose agent this is says of itself.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::doors;
+use super::logins::Logins;
 use super::process::{LogLevel, log_by, stop_signal};
 use crate::config::Config;
 use crate::edge::access::DoormanServer;
@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// Where a login server or tokens (JWT) say who may come, MediaMTX asks the agent about each. This answers
 /// as the agent does, beside it and at the same address, so that a restart of either locks nobody out. SIGHUP makes it read the
-/// users again.
+/// configuration again.
 #[derive(Debug, clap::Args)]
 pub struct Doorman {
     /// The agent's configuration, a TOML file.
@@ -40,22 +40,16 @@ impl Doorman {
 async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup())?;
     let mut stop = std::pin::pin!(stop_signal()?);
-    let doorman = doors::doorman(&config)?;
-    let servers = doors::serve(&config, &doorman).await?;
+    let mut logins = Logins::start(&config).await?;
     if let Some(systemd) = Systemd::of_environment() {
         systemd.say_ready();
     }
-    if servers.is_empty() {
+    if logins.servers.is_empty() {
         tracing::info!("MediaMTX asks nobody: there is neither http nor jwks in [access], and this is not needed");
         return Ok(());
     }
-    let addresses: Vec<_> = servers.iter().map(DoormanServer::address).collect();
+    let addresses: Vec<_> = logins.servers.iter().map(DoormanServer::address).collect();
     tracing::info!(?addresses, "doorman started");
-    // Beside the users.
-    let logins = |config: &Config| {
-        let access = config.access.as_ref().filter(|access| access.needs_doorman())?;
-        Some((access.http.clone(), access.tokens.clone()))
-    };
     let next_end = |config: &Config| config.access.as_ref().and_then(|access| access.next_end);
     let mut ends = next_end(&config);
     // The agent writes there which settings the fleet has.
@@ -74,24 +68,21 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
                 known = now;
             }
         }
-        match Config::load(file) {
-            Ok(new) if logins(&new) != logins(&config) => {
-                tracing::warn!(
-                    "a login server or its tokens have changed, which needs a restart: the users stay until then"
-                );
-            }
+        let followed = async {
+            let new = Config::load(file)?;
+            logins.follow(&new).await?;
+            anyhow::Ok(new)
+        };
+        match followed.await {
             Ok(new) => {
-                doorman.replace_users(new.access.as_ref());
                 ends = next_end(&new);
                 set_level(&new.log.level);
-                tracing::info!("users read again");
+                tracing::info!("configuration read again");
             }
-            Err(errors) => tracing::error!("the configuration is refused, and the users stay:\n{errors}"),
+            Err(errors) => tracing::error!("the configuration is refused, and the users stay:\n{errors:#}"),
         }
     }
-    for server in servers {
-        server.leave().await;
-    }
+    logins.leave().await;
     Ok(())
 }
 

@@ -289,8 +289,7 @@ mod tests {
     async fn a_wrong_configuration_leaves_the_file_that_is_there() {
         let folder = tempfile::tempdir().expect("a folder");
         let (config, output) = (folder.path().join("agent.toml"), folder.path().join("rendered.yml"));
-        let good =
-            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/agent.toml")).expect("there");
+        let good = include_str!("../../../docs/ref/agent.toml").to_owned() + "[mediamtx]\nfile = \"mediamtx.yml\"\n";
         let render = async |text: &str, output: &Path| {
             std::fs::write(&config, text).expect("written");
             let words = ["render", "mediamtx", "--config", config.to_str().expect("text"), "--output"];
@@ -300,12 +299,12 @@ mod tests {
         render(&good, &output).await.expect("rendered");
         let before = std::fs::read_to_string(&output).expect("written");
         assert!(before.contains("rtspAddress"), "{before}");
-        render(&good.replace("min_distribution", "min_distributoin"), &output).await.expect_err("a typo");
+        render(&good.replace("role", "roel"), &output).await.expect_err("a typo");
         assert_eq!(std::fs::read_to_string(&output).expect("there"), before);
 
         if find("mediamtx", "own settings that MediaMTX refuses").is_some() {
             std::fs::write(folder.path().join("own.yml"), "hlsVariant: none\n").expect("written");
-            let own = good.replace("#= own_settings", "own_settings");
+            let own = good.clone() + "own_settings = \"own.yml\"\n";
             let refused = format!("{:#}", render(&own, &output).await.expect_err("MediaMTX would end"));
             assert!(refused.contains("rendered.yml stays as it is: MediaMTX refuses it"), "{refused}");
             assert_eq!(std::fs::read_to_string(&output).expect("there"), before);

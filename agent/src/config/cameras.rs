@@ -12,7 +12,6 @@ use crate::node::cameras::CameraSettings;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cameras {
     pub inventory: InventorySource,
-    /// Where the password files are that an inventory in Redis names (`passwords`, beside the configuration).
     pub password_dir: PathBuf,
     pub settings: CameraSettings,
 }
@@ -33,14 +32,30 @@ pub(super) fn cameras(
     has_registry: bool,
     of_fleet: bool,
 ) -> Option<Option<Cameras>> {
-    let file = section.optional("file", "none", "/etc/mtxfleet/cameras.toml", |text| {
-        path(text).map(|path| section.folder().join(path))
-    });
-    let redis = section.flag("redis", false);
-    let password_dir =
-        section.read("password_dir", "passwords", |text| path(text).map(|path| section.folder().join(path)));
-    let settle = section.duration("settle", "5s", "0s"..="10m");
-    let let_go_after = section.duration("let_go_after", "3s", "0s"..="10m");
+    section.about(
+        "Ingestion nodes only: where the cameras stand that the fleet [pulls](../guide/cameras.md), and how they \
+         move.",
+    );
+    let file = section
+        .key(
+            "file",
+            "The [inventory](cameras.md), in the place of the fleet's settings. It is read again when it changes.",
+        )
+        .optional("/etc/mtxfleet/cameras.toml", |text| path(text).map(|path| section.folder().join(path)));
+    let redis = section.key("redis", "The inventory is [in Redis](cameras.md#in-redis) instead.").flag(false);
+    let password_dir = section
+        .key("password_dir", "The only folder from which a `password_file` is read that stands in Redis.")
+        .text("passwords", |text| path(text).map(|path| section.folder().join(path)));
+    let settle = section
+        .key("settle", "A node that comes takes cameras once it has been in service for so long.")
+        .duration("5s", "0s"..="10m");
+    let let_go_after = section
+        .key(
+            "let_go_after",
+            "The next owner has delivered for so long when the old one lets go. It records from its first keyframe on: \
+         choose more than the time between two.",
+        )
+        .duration("3s", "0s"..="10m");
     let (file, redis) = (file?, redis?);
     if file.is_some() && redis {
         section.refuse("redis", "stands beside cameras.file; keep one of the two");

@@ -12,16 +12,11 @@ use super::section::{Section, parsed};
 /// `[node]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSection {
-    /// Unique in the fleet (the machine's name).
     pub id: NodeId,
     pub role: Role,
-    /// Availability zone or rack (empty: unknown).
     pub zone: String,
-    /// Where the record of a drain under way is kept (`/var/lib/mtxfleet`).
     pub state_dir: PathBuf,
-    /// IP address or name under which other nodes, workers and load balancers reach this one.
     pub advertise: String,
-    /// What the cloud calls this machine (the environment's `MTXFLEET_INSTANCE`; none: no cloud started it).
     pub instance: Option<InstanceId>,
 }
 
@@ -29,19 +24,12 @@ pub struct NodeSection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
     pub name: ClusterName,
-    /// Seals gossip, and gives the fleet's own credential.
     pub key: ClusterKey,
-    /// Accepted beside it while the key is replaced.
     pub next_key: Option<ClusterKey>,
-    /// Ingestion nodes that must stay in service when one is drained (1).
     pub min_ingestion: u32,
-    /// Distribution nodes that must stay in service when one is drained (2).
     pub min_distribution: u32,
-    /// Nobody gets in without a login until this node has heard which settings the fleet has (false).
     pub starts_closed: bool,
-    /// Has the defaults and rules of a new fleet (`starts_strict`, which is false).
     pub strict: bool,
-    /// (On where it is strict, else off.)
     pub tls: ClusterTls,
 }
 
@@ -78,30 +66,45 @@ impl Cluster {
 
 /// `machine`: what its cloud says of it, for what does not stand here.
 pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeSection> {
-    let id = section.optional("id", "the machine's name", "dist-1", parsed::<NodeId>).and_then(|id| {
-        id.or_else(|| {
-            let named = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
-            if named.is_some() {
-                return named;
-            }
-            let name = sysinfo::System::host_name().unwrap_or_default();
-            NodeId::new(name)
-                .map_err(|error| section.refuse("id", format!("the machine's name does not do: {error}; set node.id")))
-                .ok()
-        })
-    });
-    let role = section.required_choice("role", &[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
-    let zone = section.read("zone", "", |text| Ok(text.to_owned()));
-    let state_dir = section.read("state_dir", "/var/lib/mtxfleet", path);
+    section.about("Who this node is.");
+    let id = section
+        .key("id", "Unique in the fleet, and the same after a restart: up to 128 of `A-Z a-z 0-9 . _ - ~`.")
+        .otherwise("the machine's name")
+        .optional("dist-1", parsed::<NodeId>)
+        .and_then(|id| {
+            id.or_else(|| {
+                let named = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
+                if named.is_some() {
+                    return named;
+                }
+                let name = sysinfo::System::host_name().unwrap_or_default();
+                NodeId::new(name)
+                    .map_err(|error| {
+                        section.refuse("id", format!("the machine's name does not do: {error}; set node.id"))
+                    })
+                    .ok()
+            })
+        });
+    let role = section
+        .key("role", "Cameras publish to ingestion nodes; viewers and workers read from distribution nodes.")
+        .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
+    let zone =
+        section.key("zone", "Availability zone or rack; empty when unknown.").text("", |text| Ok(text.to_owned()));
+    let state_dir = state_dir(section);
+    let advertise = section.key(
+        "advertise",
+        "IP address or name at which other nodes, workers and load balancers reach this node. A name must not be \
+         loopback on the node itself, as Debian has it for a machine's own.",
+    );
     let advertise = match machine {
-        Some(machine) => {
-            let own = section.optional("advertise", "required", "10.0.0.7", host);
-            own.map(|own| own.unwrap_or_else(|| machine.address.clone()))
-        }
-        None => section.required("advertise", "10.0.0.7", host),
+        Some(machine) => advertise.optional("10.0.0.7", host).map(|own| own.unwrap_or_else(|| machine.address.clone())),
+        None => advertise.required("10.0.0.7", host),
     };
     let default = "`MTXFLEET_INSTANCE` in the environment";
-    let instance = section.optional("instance", default, "i-0abc", parsed::<InstanceId>);
+    let instance = section
+        .key("instance", "What the cloud calls this machine: it ties the node to an instance of its group.")
+        .otherwise(default)
+        .optional("i-0abc", parsed::<InstanceId>);
     let instance = instance.and_then(|instance| match (instance, std::env::var(INSTANCE)) {
         (None, Ok(text)) if !text.is_empty() => InstanceId::new(text)
             .map(Some)
@@ -123,27 +126,56 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     })
 }
 
+pub(super) fn state_dir(section: &Section<'_>) -> Option<PathBuf> {
+    section
+        .key(
+            "state_dir",
+            "What outlasts a restart: the fleet's settings, a drain under way. What another node wrote there, as in an \
+         image of its machine, is put aside in `of-another-node`.",
+        )
+        .text("/var/lib/mtxfleet", path)
+}
+
 pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
-    let name = section.required("name", "prod", parsed::<ClusterName>);
-    let key = section.secret("key", "key_file", "64 hexadecimal digits", ClusterKey::from_hex);
+    section.about("The fleet that it belongs to. Alike on every node.");
+    let name = section
+        .key(
+            "name",
+            "Prefix of every key in Redis, of up to 64 of `A-Z a-z 0-9 . _ - ~`. Gossip of other clusters is refused.",
+        )
+        .required("prod", parsed::<ClusterName>);
+    let key = section.key("key", "Encrypts gossip, and gives the fleet's own logins and certificates. This or `key_file` is required; `openssl \
+         rand -hex 32` makes one.").secret("key_file", "64 hexadecimal digits", ClusterKey::from_hex);
     if key.is_some_and(|key| key.is_none()) {
         section.absent_key("key", "is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file");
     }
-    let next_key = section.secret("next_key", "next_key_file", "64 hexadecimal digits", ClusterKey::from_hex);
-    let min_ingestion = section.integer("min_ingestion", 1, 0..=1000);
-    let min_distribution = section.integer("min_distribution", 2, 0..=1000);
-    let starts_closed = section.flag("starts_closed", false);
-    let starts_strict = section.flag("starts_strict", false);
+    let next_key = section
+        .key("next_key", "Accepted beside `key`, while that is [replaced](../security.md#replace-a-credential).")
+        .secret("next_key_file", "64 hexadecimal digits", ClusterKey::from_hex);
+    let min_ingestion = section
+        .key(
+            "min_ingestion",
+            "Ingestion nodes that must stay in service: a drain that would leave fewer is refused without `--force`.",
+        )
+        .integer(1, 0..=1000);
+    let min_distribution = section.key("min_distribution", "The same for distribution nodes.").integer(2, 0..=1000);
+    let starts_closed = section.key("starts_closed", "Nobody gets in without a login until this node has heard which settings the fleet has. `mtxfleet init` sets \
+         it.").flag(false);
+    let starts_strict = section.key("starts_strict", "The default of `strict`. `mtxfleet init` sets it in a new fleet that is not `--open`, and `invite` passes it \
+         on.").flag(false);
     let strict = section
-        .optional_flag("strict", "`starts_strict`")
-        .zip(starts_strict)
-        .map(|(strict, starts)| strict.unwrap_or(starts));
-    let tls = section.optional("tls", "`on` where `strict`, else `off`", "on", |text| match text {
-        "off" => Ok(ClusterTls::Off),
-        "on" => Ok(ClusterTls::On),
-        "all" => Ok(ClusterTls::All),
-        _ => Err(format!("{text:?} is none of \"off\", \"on\" and \"all\"")),
-    });
+        .key("strict", "The [rules of a new fleet](../security.md#a-strict-fleet).")
+        .otherwise("`starts_strict`")
+        .optional_flag();
+    let strict = strict.zip(starts_strict).map(|(strict, starts)| strict.unwrap_or(starts));
+    let tls = section
+        .key(
+            "tls",
+            "[TLS between machines](../security.md#tls-between-machines): `on` for RTSP and the agents; `all` for HLS, \
+         WHEP and RTMP, too, which then only `mtxfleet balancer` reaches.",
+        )
+        .otherwise("`on` where `strict`, else `off`")
+        .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)]);
     Some(Cluster {
         name: name?,
         key: key??,

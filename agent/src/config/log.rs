@@ -5,7 +5,6 @@ use super::section::Section;
 /// `[log]`.
 #[derive(Debug, Clone)]
 pub struct Log {
-    /// `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,mtxfleet=debug` (`info`).
     pub level: String,
     pub format: LogFormat,
 }
@@ -17,15 +16,23 @@ pub enum LogFormat {
 }
 
 pub(super) fn log(section: &Section<'_>) -> Option<Log> {
-    let level = section.read("level", "info", |text| {
-        let problem = |error: String| format!("{text:?} is no level: {error}; write for example \"info\"");
-        let named = ["error", "warn", "info", "debug", "trace", "off"].contains(&text) || text.contains(['=', ',']);
-        if !named {
-            return Err(problem("not known".to_owned()));
-        }
-        text.parse::<tracing_subscriber::filter::EnvFilter>().map_err(|error| problem(error.to_string()))?;
-        Ok(text.to_owned())
-    });
-    let format = section.choice("format", "text", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
+    let level = section
+        .key(
+            "level",
+            "`error`, `warn`, `info`, `debug`, `trace`, `off`, or directives such as `info,mtxfleet=debug`. `RUST_LOG` \
+         takes its place.",
+        )
+        .text("info", |text| {
+            let problem = |error: String| format!("{text:?} is no level: {error}; write for example \"info\"");
+            let named = ["error", "warn", "info", "debug", "trace", "off"].contains(&text) || text.contains(['=', ',']);
+            if !named {
+                return Err(problem("not known".to_owned()));
+            }
+            text.parse::<tracing_subscriber::filter::EnvFilter>().map_err(|error| problem(error.to_string()))?;
+            Ok(text.to_owned())
+        });
+    let format = section
+        .key("format", "Of the lines on standard error.")
+        .choice(&[("text", LogFormat::Text), ("json", LogFormat::Json)]);
     Some(Log { level: level?, format: format? })
 }

@@ -9,9 +9,7 @@ use super::section::Section;
 /// `[orchestrator]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OrchestratorSection {
-    /// Whether nodes of this fleet stand for election, and plan (when a cloud is configured).
     pub enabled: bool,
-    /// Decide and record, and do nothing.
     pub dry_run: bool,
 }
 
@@ -42,8 +40,12 @@ impl Policies {
 
 /// `has_cloud`: the default of `enabled`. `has_registry`: leases live there.
 pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> Option<OrchestratorSection> {
-    let enabled = section.flag_or("enabled", has_cloud, "true where a `[cloud]` is configured");
-    let dry_run = section.flag("dry_run", false);
+    section.about("Whether the fleet [sizes itself](../guide/sizing.md). Alike on every node.");
+    let enabled = section
+        .key("enabled", "Nodes stand for election, and the elected ones plan. Needs `registry.url`.")
+        .otherwise("true with a `[cloud]`")
+        .flag(has_cloud);
+    let dry_run = section.key("dry_run", "Decide and record, and do nothing: nothing is launched, drained or replaced, and no drained instance ends.").flag(false);
     if enabled == Some(true) && !has_registry {
         let because = if section.has("enabled") { "an" } else { "with a [cloud] the fleet sizes itself, and its" };
         let problem = "orchestrator is elected through Redis; set registry.url, or orchestrator.enabled = false";

@@ -5,8 +5,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::section::{Reader, plain};
 
-/// Keys of `agent.toml` that may stand in the fleet's settings; a section stands for all of its keys. `docs/ref/config.md` has the same
-/// list.
+/// Keys of `agent.toml` that may stand in the fleet's settings; a section stands for all of its keys.
 ///
 /// Architecture invariant: none of them names a program or a file. Who may change the settings could else run commands on every machine,
 /// or have any file of the agent's sent somewhere.
@@ -146,8 +145,13 @@ fn without_files(cameras: &Spanned<DeValue<'_>>, reader: &Reader<'_>) {
     }
 }
 
-fn is_fleets(key: &str) -> bool {
-    FLEETS.iter().any(|fleets| key.strip_prefix(fleets).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
+pub(crate) fn is_fleets(key: &str) -> bool {
+    is_within(key, &FLEETS)
+}
+
+/// Whether it is one of these keys, or stands in one of these sections.
+pub(crate) fn is_within(key: &str, names: &[&str]) -> bool {
+    names.iter().any(|name| key.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')))
 }
 
 #[cfg(test)]

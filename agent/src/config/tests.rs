@@ -1,4 +1,3 @@
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use mtxfleet_wire::{Bitrate, Role};
@@ -192,87 +191,9 @@ fn a_drain_holds_cameras_for_as_long_as_any_other_move_does() {
     assert_eq!(of("[cameras]\nfile = \"cameras.toml\"\nlet_go_after = \"7s\"\n"), Duration::from_secs(7));
 }
 
-/// What the documentation has to have, from reading a file in which every kind of section stands.
-pub(super) fn every_key() -> Vec<section::Asked> {
-    let text = least()
-        + "[[webhook]]\nurl = \"https://h/\"\nsecret = \"\"\n[[ingestion.schedule]]\n[[distribution.schedule]]\n\
-           [[access.user]]\n";
-    read(&text, "agent.toml", None, None).1
-}
-
-fn document(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/ref").join(name);
-    std::fs::read_to_string(path).unwrap()
-}
-
-#[test]
-fn every_key_stands_in_the_reference_with_its_default_and_no_other_does() {
-    let page = document("config.md");
-    let mut documented = Vec::new();
-    let mut section = String::new();
-    for line in page.lines() {
-        if let Some(title) = line.strip_prefix("## `") {
-            section = title.trim_end_matches('`').trim_matches(|c| c == '[' || c == ']').to_owned();
-        }
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        if let [_, key, default, ..] = cells[..]
-            && let Some(key) = key.strip_prefix('`').and_then(|key| key.strip_suffix('`'))
-        {
-            documented.push((section.clone(), key.to_owned(), default.to_owned()));
-        }
-    }
-    let mut problems = String::new();
-    for asked in every_key() {
-        // Words stand as they are, and values in backticks as one writes them.
-        let shown = match asked.default.as_str() {
-            words if words == "none" || words == "required" || words.contains([' ', '`']) => words.to_owned(),
-            plain if plain == "true" || plain == "false" => format!("`{plain}`"),
-            list if list == "[]" || list.parse::<f64>().is_ok() => format!("`{list}`"),
-            text => format!("`\"{text}\"`"),
-        };
-        let row = (asked.section, asked.key.to_owned(), shown);
-        match documented.iter().position(|documented| *documented == row) {
-            Some(index) => drop(documented.remove(index)),
-            None => writeln!(problems, "missing: [{}] | `{}` | {} |", row.0, row.1, row.2).unwrap(),
-        }
-    }
-    for (section, key, default) in documented {
-        writeln!(problems, "not read by the agent, or with another default: [{section}] {key} {default}").unwrap();
-    }
-    assert!(problems.is_empty(), "docs/ref/config.md:\n{problems}");
-}
-
-#[test]
-fn the_example_is_valid_and_shows_every_key() {
-    let example = document("agent.toml");
-    Config::parse(&example, "agent.toml").unwrap_or_else(|errors| panic!("{errors}"));
-    // Keys that stand for one another cannot both be set: there, and only there, a comment shows the key.
-    let uncommented: String =
-        example.lines().map(|line| line.strip_prefix("#= ").unwrap_or(line).to_owned() + "\n").collect();
-    let (document, syntax) = toml::de::DeTable::parse_recoverable(&uncommented);
-    assert!(syntax.is_empty(), "{syntax:?}");
-    for asked in every_key() {
-        let mut tables = vec![document.get_ref()];
-        for name in asked.section.split('.') {
-            tables = tables
-                .into_iter()
-                .filter_map(|table| match table.get(name)?.get_ref() {
-                    toml::de::DeValue::Table(table) => Some(table),
-                    toml::de::DeValue::Array(items) => match items.iter().next()?.get_ref() {
-                        toml::de::DeValue::Table(table) => Some(table),
-                        _ => None,
-                    },
-                    _ => None,
-                })
-                .collect();
-        }
-        assert!(tables.iter().any(|table| table.contains_key(asked.key)), "[{}] {}", asked.section, asked.key);
-    }
-}
-
 #[test]
 fn a_file_cut_short_or_with_a_byte_changed_is_an_answer_and_never_a_panic() {
-    let example = document("agent.toml");
+    let example = include_str!("../../../docs/ref/agent.toml").replace("\n# ", "\n");
     assert!(example.is_ascii(), "the cuts below fall on any byte");
     for cut in (0..example.len()).step_by(61) {
         _ = Config::parse(&example[..cut], "agent.toml");
@@ -358,7 +279,7 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
         group: None,
         image: None,
     };
-    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), None).0.unwrap();
+    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), None).unwrap();
     let config = on(&text);
     assert_eq!((config.node.id.as_str(), config.node.zone.as_str()), ("i-0abc", "eu-central-1a"));
     assert_eq!((config.node.instance.as_ref(), config.node.advertise.as_str()), (Some(&machine.instance), "10.1.2.3"));

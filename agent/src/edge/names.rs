@@ -35,12 +35,14 @@ figures! {
          problem `name_astray`. Labels: `leads`: `somewhere`, `nowhere`, `unknown`.";
 }
 
+/// `balancer.names` and `balancer.addresses`.
+pub type Wanted = (Vec<String>, Vec<Network>);
+
 /// Looks the names up until it is dropped.
 #[derive(Debug)]
 pub struct Names {
     leads: watch::Receiver<BTreeMap<String, Leads>>,
-    /// `balancer.addresses`.
-    places: Vec<Network>,
+    wanted: watch::Receiver<Wanted>,
     /// Where others reach this machine, for a balancer beside the agent: it asks from loopback.
     here: IpAddr,
     /// Where a balancer shows streams.
@@ -54,18 +56,15 @@ pub struct Names {
 impl Names {
     /// `resolver` makes one anew for each look, so that a changed `resolv.conf` is seen and nothing comes from a cache.
     pub fn follow(
-        names: Vec<String>,
-        places: Vec<Network>,
+        wanted: watch::Receiver<Wanted>,
         here: IpAddr,
         resolver: impl Fn() -> Result<TokioResolver, String> + Send + 'static,
     ) -> Self {
-        let unknown = names.iter().map(|name| (name.clone(), Leads::Unknown)).collect();
+        let unknown = wanted.borrow().0.iter().map(|name| (name.clone(), Leads::Unknown)).collect();
         let (found, leads) = watch::channel(unknown);
-        if !names.is_empty() {
-            tokio::spawn(look_up_for_ever(names, resolver, found));
-        }
+        tokio::spawn(look_up_for_ever(wanted.clone(), resolver, found));
         let shown = watch::channel(None).1;
-        Self { leads, places, here, shown, askers: BTreeMap::new(), told: StableNames::default() }
+        Self { leads, wanted, here, shown, askers: BTreeMap::new(), told: StableNames::default() }
     }
 
     /// With where balancers show streams, as they tell the agent-check.
@@ -115,7 +114,7 @@ impl Names {
             let at = SocketAddr::new(if page.at.ip().is_unspecified() { from } else { page.at.ip() }, page.at.port());
             askers.contains(&from).then_some(Page { at, ..page })
         });
-        StableNames { leads, places: self.places.clone(), askers, page }
+        StableNames { leads, places: self.wanted.borrow().1.clone(), askers, page }
     }
 
     pub fn collector(&self) -> Collector {
@@ -144,15 +143,15 @@ pub fn system_resolver() -> Result<TokioResolver, String> {
 }
 
 async fn look_up_for_ever(
-    names: Vec<String>,
+    mut wanted: watch::Receiver<Wanted>,
     resolver: impl Fn() -> Result<TokioResolver, String>,
     found: watch::Sender<BTreeMap<String, Leads>>,
 ) {
     while !found.is_closed() {
-        let resolver = resolver();
+        let names = wanted.borrow_and_update().0.clone();
         let mut leads = BTreeMap::new();
         for name in &names {
-            let seen = match &resolver {
+            let seen = match &resolver() {
                 Ok(resolver) => look_up(resolver, name).await,
                 Err(error) => unknown(name, error),
             };
@@ -161,9 +160,10 @@ async fn look_up_for_ever(
         let all_lead = leads.values().all(|leads| matches!(leads, Leads::To(_)));
         found.send_replace(leads);
         let pause = if all_lead { LOOK_UP_EVERY } else { LOOK_AGAIN };
-        let closed = tokio::time::timeout(pause, found.closed());
-        if closed.await.is_ok() {
-            return;
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            Ok(()) = wanted.changed() => {}
+            () = found.closed() => {}
         }
     }
 }
@@ -237,7 +237,8 @@ mod tests {
         let server = socket.local_addr().expect("bound");
         let serving = tokio::spawn(name_server(socket));
         let names = ["live.fleet.test", "old.fleet.test", "other.fleet.test"].map(str::to_owned);
-        let mut names = Names::follow(names.into(), Vec::new(), [10, 0, 0, 7].into(), move || at(server));
+        let mut names =
+            Names::follow(watch::channel((names.into(), Vec::new())).1, [10, 0, 0, 7].into(), move || at(server));
         let first = names.look();
         assert!(first.leads.values().all(|leads| *leads == Leads::Unknown) && first.leads.len() == 3, "{first:?}");
         let changed = tokio::time::timeout(Duration::from_secs(20), names.leads.changed());
@@ -267,7 +268,7 @@ mod tests {
         assert_eq!(names.look().askers.len(), ADDRESSES);
         assert!(names.news().is_some() && names.news().is_none(), "told once");
 
-        let mut nameless = Names::follow(Vec::new(), Vec::new(), [10, 0, 0, 7].into(), system_resolver);
+        let mut nameless = Names::follow(watch::channel(Wanted::default()).1, [10, 0, 0, 7].into(), system_resolver);
         (0..3).for_each(|_| nameless.asked_from([10, 0, 0, 3].into()));
         assert_eq!(nameless.look().askers.len(), 1, "a network of [access] may hold it");
         for (from, watch) in [([10, 0, 0, 3], "http://10.0.0.3:9888/"), ([10, 0, 0, 4], "")] {

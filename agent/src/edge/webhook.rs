@@ -7,8 +7,8 @@
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
@@ -37,51 +37,41 @@ const WAITING: usize = 1_000;
 /// `[[webhook]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookSettings {
-    /// `http://` or `https://`.
     pub url: Url,
-    /// `whsec_` and base64 of the key, which has 24 to 64 bytes.
     pub secret: Secret,
-    /// Names of events, such as `drain.ended`, or `drain.*` for all that begin so. Empty: all.
     pub events: Vec<String>,
 }
 
 /// `[[webhook]]`.
 pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
-    let url = section.required("url", "https://hooks.example/mtxfleet", http_url);
-    let secret = section.required("secret", "whsec_...", |text| {
-        let bytes = text.strip_prefix("whsec_").map(|key| STANDARD.decode(key));
-        match bytes {
-            Some(Ok(bytes)) if (24..=64).contains(&bytes.len()) => Ok(Secret::new(text)),
-            _ => {
-                Err("must be whsec_ and base64 of 24 to 64 bytes; make it with: echo whsec_$(openssl rand -base64 32)"
-                    .to_owned())
+    section.about("A receiver of [events](events.md#webhooks). Each node posts its own.");
+    let url = section.key("url", "Where events are posted.").required("https://hooks.example/mtxfleet", http_url);
+    let secret = section
+        .key(
+            "secret",
+            "Signs them: `whsec_` and base64 of 24 to 64 bytes, as from `echo whsec_$(openssl rand -base64 32)`.",
+        )
+        .required("whsec_...", |text| {
+            let wrong =
+                "must be whsec_ and base64 of 24 to 64 bytes; make it with: echo whsec_$(openssl rand -base64 32)";
+            key_of(text).map(|_| Secret::new(text)).ok_or_else(|| wrong.to_owned())
+        });
+    let events = section.key("events", "The [types](http-api.md#fleetevent) that go there; with none, all.").list(
+        &["drain.*", "node.state"],
+        |text| {
+            if EventKind::NAMES.iter().any(|event| matches(text, event)) {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{text:?} is no event; choose from {}", EventKind::NAMES.join(", ")))
             }
-        }
-    });
-    let events = section.list("events", |text| {
-        if EventKind::NAMES.iter().any(|event| matches(text, event)) {
-            Ok(text.to_owned())
-        } else {
-            Err(format!("{text:?} is no event; choose from {}", EventKind::NAMES.join(", ")))
-        }
-    });
+        },
+    );
     Some(WebhookSettings { url: url?, secret: secret?, events: events? })
 }
 
-/// What is wrong with a hook's settings. No hook was started.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidWebhook {
-    #[error("webhook {number}: url has to be http://host/path or https://host/path")]
-    Url { number: usize },
-    #[error(
-        "webhook {number}: secret has to be `whsec_` and base64 of 24 to 64 random bytes; \
-         `echo whsec_$(head -c 32 /dev/urandom | base64)` makes one"
-    )]
-    Secret { number: usize },
-    #[error("webhook {number}: there is no event {name:?}; docs/ref/http-api.md lists them, `drain.*` takes several")]
-    Event { number: usize, name: String },
-    #[error("webhooks cannot be sent from this machine: {why}")]
-    Client { why: String },
+/// Of a secret that is as it should be.
+fn key_of(secret: &str) -> Option<Vec<u8>> {
+    STANDARD.decode(secret.strip_prefix("whsec_")?).ok().filter(|key| (24..=64).contains(&key.len()))
 }
 
 /// Limits of a delivery.
@@ -105,11 +95,14 @@ impl Default for Pace {
     }
 }
 
-/// Takes events for all hooks. The hooks end when it is dropped.
-#[derive(Debug)]
+/// Takes events for all hooks. The hooks end when it is dropped, and its clones.
+#[derive(Debug, Clone, Default)]
 pub struct Webhooks {
-    hooks: Vec<(mpsc::Sender<Message>, Arc<Hook>)>,
+    hooks: Arc<Mutex<Vec<Running>>>,
+    pace: Pace,
 }
+
+type Running = (mpsc::Sender<Message>, Arc<Hook>);
 
 #[derive(Debug)]
 enum Message {
@@ -124,38 +117,29 @@ struct Delivery {
 }
 
 impl Webhooks {
-    /// Starts one task for each hook on the current tokio runtime.
-    ///
-    /// # Errors
-    /// [`InvalidWebhook`], for the first hook that has one.
-    pub fn start(settings: Vec<WebhookSettings>) -> Result<Self, InvalidWebhook> {
-        Self::start_with(settings, &Pace::default())
+    /// From now on these are the hooks, each with a task of its own. One that is as before keeps the events that wait for it.
+    pub fn follow(&self, settings: &[WebhookSettings]) {
+        let mut hooks = self.hooks.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = |(at, settings): (usize, &WebhookSettings)| {
+            let hook = Hook::new(at + 1, settings.clone());
+            let same = hooks.iter().find(|(_, old)| old.name == hook.name && old.settings == hook.settings);
+            same.cloned().unwrap_or_else(|| {
+                let (hook, (queue, messages)) = (Arc::new(hook), mpsc::channel(WAITING));
+                tokio::spawn(run(Arc::clone(&hook), messages, self.pace.clone()));
+                (queue, hook)
+            })
+        };
+        *hooks = settings.iter().enumerate().map(running).collect();
     }
 
-    fn start_with(settings: Vec<WebhookSettings>, pace: &Pace) -> Result<Self, InvalidWebhook> {
-        if settings.is_empty() {
-            return Ok(Self { hooks: Vec::new() });
-        }
-        let numbered = settings.into_iter().enumerate();
-        let hooks = numbered.map(|(at, hook)| Hook::new(at + 1, hook)).collect::<Result<Vec<_>, _>>()?;
-        install_crypto();
-        // A receiver that redirects is refused: the signature is for this URL's owner.
-        let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(pace.attempt);
-        let client = client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build();
-        let client = client.map_err(|error| InvalidWebhook::Client { why: error.to_string() })?;
-        let start = |hook: Hook| {
-            let hook = Arc::new(hook);
-            let (queue, messages) = mpsc::channel(WAITING);
-            tokio::spawn(run(Arc::clone(&hook), messages, client.clone(), pace.clone()));
-            (queue, hook)
-        };
-        Ok(Self { hooks: hooks.into_iter().map(start).collect() })
+    fn hooks(&self) -> Vec<Running> {
+        self.hooks.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Sends the event to every hook that wants it. Never waits.
     pub fn send(&self, event: &FleetEvent) {
         let mut delivery = None;
-        for (queue, hook) in self.hooks.iter().filter(|(_, hook)| hook.wants(event.what.name())) {
+        for (queue, hook) in self.hooks().iter().filter(|(_, hook)| hook.wants(event.what.name())) {
             if hook.stopped.load(Relaxed) {
                 hook.dropped.fetch_add(1, Relaxed);
                 continue;
@@ -175,7 +159,7 @@ impl Webhooks {
 
     /// Waits until every event sent before was taken or given up, at most `within`. True when all were.
     pub async fn flush(&self, within: Duration) -> bool {
-        let flushed = self.hooks.iter().map(async |(queue, _)| {
+        let flushed = self.hooks().into_iter().map(async |(queue, _)| {
             let (done, wait) = oneshot::channel();
             queue.send(Message::Flush(done)).await.is_ok() && wait.await.is_ok()
         });
@@ -186,16 +170,19 @@ impl Webhooks {
     /// For [`super::surroundings::Surroundings`].
     #[must_use]
     pub fn finder(&self, node: NodeId) -> Finder {
-        let hooks: Vec<Arc<Hook>> = self.hooks.iter().map(|(_, hook)| Arc::clone(hook)).collect();
+        let all = self.clone();
         Box::new(move || {
-            kinds::WEBHOOK_FAILS.found_for(&node, hooks.iter().filter_map(|hook| hook.fails())).into_iter().collect()
+            kinds::WEBHOOK_FAILS
+                .found_for(&node, all.hooks().iter().filter_map(|(_, hook)| hook.fails()))
+                .into_iter()
+                .collect()
         })
     }
 
     /// For [`super::http::Metrics::register_collector`].
     #[must_use]
     pub fn collector(&self) -> Collector {
-        let hooks: Vec<Arc<Hook>> = self.hooks.iter().map(|(_, hook)| Arc::clone(hook)).collect();
+        let all = self.clone();
         Box::new(move || {
             let of = |hook: &Hook| {
                 let label = [("hook", hook.name.as_str())];
@@ -207,7 +194,7 @@ impl Webhooks {
                 ]
                 .map(|(metric, count)| metric.labelled(&label, count.load(Relaxed) as f64))
             };
-            hooks.iter().flat_map(|hook| of(hook)).collect()
+            all.hooks().iter().flat_map(|(_, hook)| of(hook)).collect()
         })
     }
 }
@@ -224,9 +211,8 @@ figures! {
 struct Hook {
     /// Host and number, for logs and metrics: the rest of a URL is often a secret.
     name: String,
-    url: Url,
+    settings: WebhookSettings,
     key: Vec<u8>,
-    events: Vec<String>,
     delivered: AtomicU64,
     failed: AtomicU64,
     dropped: AtomicU64,
@@ -252,35 +238,22 @@ enum Outcome {
 }
 
 impl Hook {
-    fn new(number: usize, settings: WebhookSettings) -> Result<Self, InvalidWebhook> {
-        let url = settings.url;
-        if !matches!(url.scheme(), "http" | "https") {
-            return Err(InvalidWebhook::Url { number });
-        }
-        let key = settings.secret.expose().strip_prefix("whsec_").and_then(|text| STANDARD.decode(text).ok());
-        let key = key.filter(|key| (24..=64).contains(&key.len())).ok_or(InvalidWebhook::Secret { number })?;
-        for name in &settings.events {
-            let known = EventKind::NAMES.iter().any(|event| matches(name, event));
-            if !known {
-                return Err(InvalidWebhook::Event { number, name: name.clone() });
-            }
-        }
-        Ok(Self {
-            name: format!("{}#{number}", url.host_str().unwrap_or_default()),
-            url,
-            key,
-            events: settings.events,
+    fn new(number: usize, settings: WebhookSettings) -> Self {
+        Self {
+            name: format!("{}#{number}", settings.url.host_str().unwrap_or_default()),
+            key: key_of(settings.secret.expose()).unwrap_or_default(),
+            settings,
             delivered: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
             trouble: Trouble::default(),
-        })
+        }
     }
 
     fn wants(&self, event: &str) -> bool {
-        self.events.is_empty() || self.events.iter().any(|wanted| matches(wanted, event))
+        self.settings.events.is_empty() || self.settings.events.iter().any(|wanted| matches(wanted, event))
     }
 
     /// Why its receiver does not hear what happens.
@@ -337,7 +310,7 @@ impl Hook {
     async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Outcome {
         let timestamp = Clock::wall().0 / 1_000;
         let request = client
-            .post(self.url.clone())
+            .post(self.settings.url.clone())
             .header("content-type", "application/json")
             .header("webhook-id", &delivery.id)
             .header("webhook-timestamp", timestamp)
@@ -377,7 +350,14 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()))
 }
 
-async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, client: reqwest::Client, pace: Pace) {
+async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace) {
+    install_crypto();
+    // A receiver that redirects is refused: the signature is for this URL's owner.
+    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(pace.attempt);
+    let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
+        Ok(client) => client,
+        Err(error) => return hook.trouble.note(Some(format!("nothing can be sent from this machine: {error}"))),
+    };
     // Given up, and tried again now and then: the next event may be days away, and nobody knew that the receiver is back.
     let mut lost: Option<Delivery> = None;
     loop {

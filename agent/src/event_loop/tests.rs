@@ -70,7 +70,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         inventory: inventory::Reading::of_registry("/nowhere".into(), ClusterKey::new([1; 32])),
         resolver: None,
         agent_check: Arc::new(agent_check.expect("listens")),
-        webhooks: Webhooks::start(Vec::new()).expect("none"),
+        webhooks: Webhooks::default(),
         feed: EventFeed::default(),
         snapshot: watch::channel(Arc::new(starting)).0,
         state_file: file("drain.json"),
@@ -86,7 +86,7 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         restart_command: Vec::new(),
         checked: checked_in,
         surroundings,
-        names: Names::follow(Vec::new(), Vec::new(), here.ip(), names::system_resolver),
+        names: Names::follow(watch::channel(Default::default()).1, here.ip(), names::system_resolver),
     };
     let now = Now { mono: clock.mono(), wall: Clock::wall() };
     let (node, first) = Node::start(node_settings, None, now);

@@ -288,6 +288,9 @@ pub struct ReloadView {
     pub taken: Vec<String>,
     /// Keys that have changed and need a restart of the agent.
     pub needs_restart: Vec<String>,
+    /// Keys that have changed, and for which the agent starts anew by itself in a moment.
+    #[serde(default)]
+    pub starts_anew: Vec<String>,
 }
 
 /// Body of `POST /v1/forget`: a camera, or a load balancer, that was removed for good, and is to be missed no more.

@@ -208,7 +208,12 @@ async fn reader_that_answers(mut orders: mpsc::Receiver<ReloadOrder>) {
     let mut refuses = false;
     while let Some(order) = orders.recv().await {
         refuses = !refuses;
-        let view = ReloadView { node: node(), taken: vec!["drain.notice".to_owned()], needs_restart: Vec::new() };
+        let view = ReloadView {
+            node: node(),
+            taken: vec!["drain.notice".to_owned()],
+            needs_restart: Vec::new(),
+            starts_anew: Vec::new(),
+        };
         drop(order.send(if refuses { Err("agent.toml:7: wrong".to_owned()) } else { Ok(view) }));
     }
 }

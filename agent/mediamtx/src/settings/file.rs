@@ -16,46 +16,71 @@ pub const FLEET_PEM: &str = "fleet.pem";
 /// What is rendered for MediaMTX, beside what the fleet needs.
 #[derive(Debug, Clone)]
 pub struct ServerFile {
-    /// Where the agent writes it (nowhere: `mtxfleet render mediamtx` does).
     pub file: Option<PathBuf>,
-    /// An operator's own settings, which are merged into it (none).
     pub own_settings: Option<PathBuf>,
-    /// MediaMTX, which has to accept a new file before the agent writes it (`mediamtx`).
     pub program: String,
-    /// Where it listens for RTSP (all addresses, the port of `mediamtx.rtsp`).
     pub rtsp_listen: Option<SocketAddr>,
-    /// And for RTSP over TLS (with `cluster.tls` the same address, and a port 232 lower: 8322).
     pub rtsps: Option<SocketAddr>,
-    /// The operator's own for that (none: the fleet's).
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Where the agent writes [`FLEET_PEM`]: beside `file`, or else beside its own.
     pub fleet_pem: PathBuf,
-    /// Distribution nodes only, both (none).
     pub hls: Option<SocketAddr>,
     pub webrtc: Option<WebRtc>,
-    /// On both roles (none).
     pub protocols: Protocols,
-    /// Whether an ingestion node records (true).
     pub record: bool,
 }
 
 pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
     let beside = |text: &str| path(text).map(|path| section.folder().join(path));
-    let file = section.optional("file", "none", "/etc/mtxfleet/mediamtx.yml", beside);
-    let own_settings = section.optional("own_settings", "none", "/etc/mtxfleet/own.yml", beside);
-    let program = section.read("program", "mediamtx", |text| path(text).map(|_| text.to_owned()));
-    let address = |key, example| section.optional(key, "none", example, socket);
-    let rtsp_listen = section.optional("rtsp_listen", "all addresses, port of `rtsp`", "0.0.0.0:8554", socket);
-    let rtsps = address("rtsps", "0.0.0.0:8322");
-    let certificate = section.optional("certificate", "none", "/etc/mtxfleet/tls.crt", beside);
-    let certificate_key = section.optional("certificate_key", "none", "/etc/mtxfleet/tls.key", beside);
-    let (hls, webrtc) = (address("hls", "0.0.0.0:8888"), address("webrtc", "0.0.0.0:8889"));
-    let webrtc_media = section.optional("webrtc_media", "port 8189 of `webrtc`", "0.0.0.0:8189", socket);
-    let webrtc_media_tcp = address("webrtc_media_tcp", "0.0.0.0:8189");
-    let webrtc_public = section.list("webrtc_public", host);
-    let (rtmp, srt) = (address("rtmp", "0.0.0.0:1935"), address("srt", "0.0.0.0:8890"));
-    let moq = address("moq", "0.0.0.0:8892");
-    let record = section.flag("record", true);
+    let file = section
+        .key(
+            "file",
+            "`mediamtx.yml`, which the agent then [writes by itself](../guide/configure.md#mediamtxs-own-settings). \
+         `mtxfleet init` sets it; without it `mtxfleet render mediamtx` writes that file.",
+        )
+        .optional("/etc/mtxfleet/mediamtx.yml", beside);
+    let own_settings = section
+        .key("own_settings", "Settings of your own, written as in `mediamtx.yml`, which are merged into it.")
+        .optional("/etc/mtxfleet/own.yml", beside);
+    let program = section
+        .key(
+            "program",
+            "MediaMTX, which has to accept a new `file` before it is written. Where there is none, the old file stays \
+         while MediaMTX runs.",
+        )
+        .text("mediamtx", |text| path(text).map(|_| text.to_owned()));
+    let address = |key, example, meaning| section.key(key, meaning).optional(example, socket);
+    let rtsp_listen = section
+        .key("rtsp_listen", "Where MediaMTX listens for RTSP.")
+        .otherwise("all addresses, port of `rtsp`")
+        .optional("0.0.0.0:8554", socket);
+    let rtsps = address(
+        "rtsps",
+        "0.0.0.0:8322",
+        "RTSP through TLS. With `cluster.tls` it is served without this key, too, 232 ports below RTSP.",
+    );
+    let certificate = section.key("certificate", "For `rtsps`, in PEM, in the place of the fleet's; read again when it changes. Without `cluster.tls` set it \
+         on every node or on none: packets are then 10 bytes smaller.").optional("/etc/mtxfleet/tls.crt", beside);
+    let certificate_key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
+    let hls = address("hls", "0.0.0.0:8888", "HLS, on distribution nodes.");
+    let webrtc = address("webrtc", "0.0.0.0:8889", "WebRTC's signalling, on distribution nodes.");
+    let webrtc_media = section
+        .key("webrtc_media", "WebRTC's media, on UDP.")
+        .otherwise("port 8189 of `webrtc`")
+        .optional("0.0.0.0:8189", socket);
+    let webrtc_media_tcp = address("webrtc_media_tcp", "0.0.0.0:8189", "The same on TCP, for networks without UDP.");
+    let webrtc_public = section
+        .key(
+            "webrtc_public",
+            "Addresses and names at which viewers reach this node for WebRTC, where its interfaces have others.",
+        )
+        .list(&["203.0.113.7"], host);
+    let rtmp =
+        address("rtmp", "0.0.0.0:1935", "RTMP, also [through the balancer](../guide/balancers.md#rtmp-srt-moq).");
+    let srt = address("srt", "0.0.0.0:8890", "SRT, on UDP.");
+    let moq = address("moq", "0.0.0.0:8892", "MoQ, on TCP and UDP, and plain QUIC at the next port.");
+    let record = section.key("record", "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If `own_settings` \
+         turn it off, write `false` here, too.").flag(true);
 
     if let (Some(Some(file)), Some(Some(own))) = (&file, &own_settings)
         && file == own

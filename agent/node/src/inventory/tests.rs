@@ -1,5 +1,3 @@
-use std::fmt::Write as _;
-
 use super::*;
 
 const KEY: ClusterKey = ClusterKey::new([7; 32]);
@@ -265,24 +263,13 @@ fn document(name: &str) -> String {
 }
 
 #[test]
-fn the_example_is_valid_and_the_reference_has_every_key() {
+fn the_example_is_valid_and_has_every_key() {
     let example = document("cameras.toml");
     let inventory = parse(&example).unwrap_or_else(|errors| panic!("{errors}"));
     assert!(inventory.problems.is_empty(), "{}", inventory.problems);
-    let page = document("cameras.md");
-    let mut missing = String::new();
-    for asked in Inventory::read(Reader::new(&camera(""), "".into()), "cameras.toml", &KEY).1 {
-        let shown = match asked.default.as_str() {
-            words if words == "none" || words == "required" || words.contains([' ', '`']) => words.to_owned(),
-            "false" => "`false`".to_owned(),
-            text => format!("`\"{text}\"`"),
-        };
-        if !page.contains(&format!("| `{}` | {shown} |", asked.key)) {
-            writeln!(missing, "| `{}` | {shown} |", asked.key).unwrap();
-        }
-        assert!(example.contains(&format!("{} =", asked.key)), "{} in cameras.toml", asked.key);
+    for key in &Inventory::reference().0[0].keys {
+        assert!(example.contains(&format!("{} =", key.name)), "{} in cameras.toml", key.name);
     }
-    assert!(missing.is_empty(), "docs/ref/cameras.md lacks:\n{missing}");
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn the_policy_of_an_agents_configuration_is_simulated_as_it_stands() {
                    [[distribution.schedule]]\nname = \"s\"\ncron = \"0 14 * * 6\"\nlasts = \"6h\"\nmin = 4\n";
     let whole =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/ref/agent.toml")).expect("there");
-    for text in [section.to_owned(), format!("{}{section}", &whole[..whole.find("[distribution]").expect("there")])] {
+    for text in [section.to_owned(), whole.clone() + section] {
         std::fs::write(file.path(), text).expect("written");
         let policy = line(&["--policy", &name, "--lead", "20s", "--set", "spare=1"]).policy(&quiet()).expect("good");
         assert_eq!((policy.min, policy.spare, policy.grow_step, policy.metrics[0].per_node), (3, 1.0, Some(4), 70.0));

@@ -1,14 +1,13 @@
 //! Streams served instead of redirected: what the relay itself does is tested where it is; here it is who gets to it.
 
-use mtxfleet_ai_client::Credentials;
-
 use super::*;
 
 pub(super) async fn relaying(max_streams: usize, change: impl FnOnce(&mut ResolverLimits)) -> Resolver {
-    let credentials = Credentials { user: "fleet".to_owned(), password: "secret".to_owned() };
-    let mut settings = ResolverSettings { relay: Some(RelaySettings { credentials, max_streams }), ..settings() };
+    let mut settings = settings();
     change(&mut settings.limits);
-    Resolver::start(settings).await.unwrap()
+    let resolver = Resolver::start(settings).await.unwrap();
+    resolver.relay(Some(max_streams));
+    resolver
 }
 
 /// An owner's server that takes connections, and answers nothing.
@@ -30,6 +29,8 @@ async fn a_question_about_an_owned_stream_is_answered_by_reading_it_as_a_pull_of
     assert!(asked.starts_with("DESCRIBE rtsp://") || asked.starts_with("OPTIONS rtsp://"), "{asked}");
     assert!(asked.contains("/site/cam1?pull=d1&leg="), "{asked}");
     assert_eq!(resolver.counters(), ResolverCounters { relayed: 1, ..Default::default() });
+    resolver.relay(None);
+    assert!(resolver.carries_streams() && resolver.relayed().is_none(), "what is served goes on");
 }
 
 #[tokio::test]

@@ -5,62 +5,62 @@ use std::path::Component;
 
 use mtxfleet_wire::text_of;
 
-use super::Section;
+use super::{Key, Section};
 
-impl Section<'_> {
-    /// A secret in the file itself under `key`, or the first line of the file named under `file_key`; not both.
+impl Key<'_, '_> {
+    /// A secret in the file itself, or the first line of the file named under `file_key`; not both.
     pub fn secret<T>(
-        &self,
-        key: &'static str,
+        self,
         file_key: &'static str,
         example: &str,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Option<Option<T>> {
-        let here = self.optional(key, "none", example, &parse);
-        let from_file = self.optional(file_key, "none", "/etc/mtxfleet/secret", |name| {
-            let first = self.secret_lines(file_key, name)?.swap_remove(0);
-            parse(&first).map_err(|problem| format!("its content {problem}"))
-        });
-        self.one_of_two(key, file_key)?;
+        let here = self.optional(example, &parse);
+        let from_file = self.in_file(file_key, "a file whose first line is the value", |lines| parse(&lines[0]));
         Some(here?.or(from_file?))
     }
 
-    /// The same where several may be good: a text or a list of them under `key`, or each line of the file.
+    /// The same where several may be good: a text or a list of them, or each line of the file.
     pub fn secrets<T>(
-        &self,
-        key: &'static str,
+        self,
         file_key: &'static str,
         example: &str,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Option<Vec<T>> {
-        let is_list = self.table.and_then(|table| table.get(key)).is_some_and(|value| value.get_ref().is_array());
-        let here = if is_list {
-            self.list(key, &parse)
+        let written = self.section.table.and_then(|table| table.get(self.name));
+        let here = if written.is_some_and(|value| value.get_ref().is_array()) {
+            self.list(&[example], &parse)
         } else {
-            self.optional(key, "none", example, &parse).map(|one| one.into_iter().collect())
+            self.optional(example, &parse).map(|one| one.into_iter().collect())
         };
-        let from_file = self.optional(file_key, "none", "/etc/mtxfleet/secret", |name| {
-            let lines = self.secret_lines(file_key, name)?;
+        let from_file = self.in_file(file_key, "a file with one on each line", |lines| {
             // A remark may follow the first.
             let parsed = lines.iter().map(|line| parse(line)).enumerate();
-            let parsed: Result<Vec<T>, String> =
-                parsed.filter(|(at, one)| *at == 0 || one.is_ok()).map(|(_, one)| one).collect();
-            parsed.map_err(|problem| format!("its content {problem}"))
+            parsed.filter(|(at, one)| *at == 0 || one.is_ok()).map(|(_, one)| one).collect::<Result<Vec<T>, _>>()
         });
-        self.one_of_two(key, file_key)?;
-        let (mut here, from_file) = (here?, from_file?);
-        here.extend(from_file.into_iter().flatten());
-        Some(here)
+        Some(here?.into_iter().chain(from_file?.into_iter().flatten()).collect())
     }
 
-    fn one_of_two(&self, key: &str, file_key: &str) -> Option<()> {
-        if self.has(key) && self.has(file_key) {
-            self.refuse(file_key, format!("stands beside {key}; keep one of the two"));
+    fn in_file<T>(
+        self,
+        file_key: &'static str,
+        what: &str,
+        parse: impl Fn(&[String]) -> Result<T, String>,
+    ) -> Option<Option<T>> {
+        let Self { section, name, .. } = self;
+        let meaning = format!("Instead of `{name}`: {what}.");
+        let value = section.key(file_key, &meaning).optional("/etc/mtxfleet/secret", |file| {
+            parse(&section.secret_lines(file_key, file)?).map_err(|problem| format!("its content {problem}"))
+        });
+        if section.has(name) && section.has(file_key) {
+            section.refuse(file_key, format!("stands beside {name}; keep one of the two"));
             return None;
         }
-        Some(())
+        value
     }
+}
 
+impl Section<'_> {
     /// At least one, and the first is the file's first.
     fn secret_lines(&self, key: &str, name: &str) -> Result<Vec<String>, String> {
         let mut bytes = Vec::new();
@@ -79,7 +79,7 @@ impl Section<'_> {
         if text.lines().next().is_none_or(|line| line.trim().is_empty()) {
             return Err(format!("{} begins with an empty line; write it anew", path.display()));
         }
-        self.reader.values.borrow_mut().note(self.key(key), &text);
+        self.note(key, &text);
         Ok(text.lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect())
     }
 }

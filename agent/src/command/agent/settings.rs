@@ -128,7 +128,9 @@ mod tests {
 
     #[test]
     fn certificates_of_the_agent_and_of_its_mediamtx_are_looked_at() {
-        let example = include_str!("../../../../docs/ref/agent.toml");
+        let tls = "certificate = \"tls.crt\"\ncertificate_key = \"tls.key\"\n";
+        let least = include_str!("../../../../docs/ref/agent.toml");
+        let example = &format!("{least}[http]\ntls_listen = \"[::]:1\"\n{tls}[mediamtx]\nrtsps = \"[::]:2\"\n{tls}");
         let files = |text: &str| {
             let config = Config::parse(text, "/etc/mtxfleet/agent.toml").expect("valid");
             certificate_files(&config).iter().map(|file| file.display().to_string()).collect::<Vec<_>>()
@@ -140,7 +142,7 @@ mod tests {
         let own = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&own, "hlsEncryption: yes\nhlsServerCert: /etc/ssl/live.pem\n").expect("written");
         let named = format!("own_settings = {:?}", own.path());
-        let with_own = example.replacen("#= own_settings = \"own.yml\"", &named, 1);
+        let with_own = format!("{example}{named}");
         assert_eq!(files(&with_own), ["/etc/mtxfleet/tls.crt", "/etc/ssl/live.pem"]);
     }
 }

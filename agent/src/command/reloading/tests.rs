@@ -7,6 +7,7 @@ use reqwest::StatusCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
+use crate::command::logins;
 use crate::edge::colleague::Colleague;
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
 
@@ -37,7 +38,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         listen: ([127, 0, 0, 1], 0).into(),
         identity: mtxfleet_tls::Identity::of(&[1; 32]),
         tls: None,
-        keys: doors::keys(&running, None),
+        keys: logins::keys(&running, None),
         playback: PlaybackSettings {
             server: None,
             folder: None,
@@ -55,13 +56,13 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     let server = server.await.expect("listens");
     let (node, mut events) = mpsc::channel(1);
     let (refused, refusals) = watch::channel(Vec::new());
-    let reloading = Reloading {
+    let auth = Arc::clone(&server.auth);
+    let mut reloading = Reloading {
         path: path.clone(),
-        log: Box::new(|_| {}),
-        auth: Arc::clone(&server.auth),
-        doorman: doors::doorman(&running).expect("made"),
+        followers: vec![Box::new(move |config| auth.replace_tokens(logins::keys(config, None)))],
+        logins: Logins::start(&running).await.expect("made"),
+        resolver: None,
         fleets: watch::channel(None).1,
-        config: watch::channel(Arc::new(running.clone())).0,
         own: watch::channel(Vec::new()).0,
         refused,
         settings: Box::new(|config| Settings {
@@ -71,7 +72,8 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         node,
         running,
     };
-    tokio::spawn(reloading.run(signal(SignalKind::hangup()).expect("heard"), orders));
+    let hangup = signal(SignalKind::hangup()).expect("heard");
+    let until_anew = tokio::spawn(async move { reloading.run(hangup, orders).await });
     let taken = tokio::spawn(async move {
         let mut minima = Vec::new();
         while let Some(Event::Reloaded(settings)) = events.recv().await {
@@ -95,11 +97,11 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     assert!(body["error"].as_str().is_some_and(|text| text.contains("node.x: is no known key")), "{body}");
     assert_eq!(refusals.borrow()[0].problem, "config_refused");
 
-    write(text("second-0123456789", "min_ingestion = 3\n[gossip]\ninterval = \"1s\""));
+    write(text("second-0123456789", "min_ingestion = 3\n[gossip]\ninterval = \"1s\"\nlisten = \"127.0.0.1:1\""));
     let (status, body) = reload("first-0123456789").await;
     assert_eq!(status, StatusCode::OK, "the old token is good until a good file takes it away: {body}");
     assert_eq!(body["taken"], serde_json::json!(["cluster.min_ingestion", "http.token"]));
-    assert_eq!(body["needs_restart"], serde_json::json!(["gossip.interval"]));
+    assert_eq!(body["needs_restart"], serde_json::json!(["gossip.interval", "gossip.listen"]));
     assert_eq!(refusals.borrow().iter().map(|found| found.problem.as_str()).collect::<Vec<_>>(), ["restart_needed"]);
     assert_eq!(reload("first-0123456789").await.0, StatusCode::UNAUTHORIZED);
 
@@ -107,4 +109,10 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP).expect("sent");
     let minima = tokio::time::timeout(LIMIT, taken).await.expect("the signal is heard").expect("ends");
     assert_eq!(minima, [3, 4]);
+
+    assert!(!until_anew.is_finished());
+    write(text("second-0123456789", "min_ingestion = 4\n[gossip]\ninterval = \"1s\""));
+    let (_, body) = reload("second-0123456789").await;
+    assert_eq!((&body["starts_anew"], &body["needs_restart"]), (&["gossip.interval"].into(), &serde_json::json!([])));
+    tokio::time::timeout(LIMIT, until_anew).await.expect("the agent starts anew").expect("no panic");
 }

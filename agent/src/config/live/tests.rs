@@ -21,17 +21,26 @@ fn what_may_change_is_taken_and_the_rest_is_named() {
         "min_ingestion = 3\n[http]\nlisten = \"127.0.0.1:2\"\ntoken = [\"0123456789abcdef\"]\n[drain]\nnotice = \"9s\"\n\
          on_complete = \"exit\"\n[distribution]\nsource = \"relay\"\nmax = 9\n",
     );
-    let Changes { config, taken, needs_restart } = old.change_to(&new);
-    let all = ["cluster.min_ingestion", "distribution.max", "drain.notice", "drain.on_complete", "http.token"];
+    let changes = old.change_to(&new);
+    assert!(!changes.can_start_anew(), "it might not be able to listen there");
+    let Changes { config, taken, at_a_start } = changes;
+    let all = [
+        "cluster.min_ingestion",
+        "distribution.max",
+        "distribution.source",
+        "drain.notice",
+        "drain.on_complete",
+        "http.token",
+    ];
     assert_eq!(taken, all, "log.level stands there no more, and is as before");
-    assert_eq!(needs_restart, ["distribution.source", "http.listen"]);
+    assert_eq!(at_a_start, ["http.listen"]);
     assert_eq!((config.drain.notice, config.exit_when_drained), (Duration::from_secs(9), true));
     assert_eq!((config.policies.distribution.max, config.policies.ingestion.min), (9, 3));
     assert_eq!((config.http.tokens.len(), config.http.listen.port()), (1, 1));
-    assert_eq!(config.distribution, old.distribution);
+    assert_eq!(config.distribution, new.distribution);
     // What waits for a restart is told again, until there is one.
     let again = config.change_to(&new);
-    assert_eq!((again.taken.len(), again.needs_restart), (0, needs_restart));
+    assert_eq!((again.taken.len(), again.at_a_start), (0, at_a_start));
     assert_eq!(config.change_to(&old).taken, all);
 }
 
@@ -46,7 +55,7 @@ fn a_trial_ends_without_a_restart() {
 }
 
 #[test]
-fn users_come_and_go_the_first_and_the_last_too_and_a_login_server_waits_for_a_start() {
+fn users_come_and_go_the_first_and_the_last_too_and_so_does_a_login_server() {
     let users = |names: &[&str]| -> String {
         let user =
             |name: &&str| format!("[[access.user]]\nname = \"{name}\"\npassword = \"{HASH}\"\nwatch = [\"*\"]\n");
@@ -56,13 +65,14 @@ fn users_come_and_go_the_first_and_the_last_too_and_a_login_server_waits_for_a_s
     let pairs = [(&one, &two, Some(2)), (&two, &one, Some(1)), (&nobody, &one, Some(1)), (&one, &nobody, None)];
     for (from, to, count) in pairs {
         let changes = from.change_to(to);
-        assert!(changes.needs_restart.is_empty() && !changes.taken.is_empty(), "{changes:?}");
+        assert!(changes.at_a_start.is_empty() && !changes.taken.is_empty(), "{changes:?}");
         assert_eq!(changes.config.access.map(|access| access.users.len()), count);
     }
     let elsewhere = config("[access]\nhttp = \"https://login.example/\"\n");
     for (from, to) in [(&elsewhere, &one), (&one, &elsewhere)] {
         let changes = from.change_to(to);
-        assert!(changes.taken.is_empty() && !changes.needs_restart.is_empty(), "{changes:?}");
+        assert!(changes.at_a_start.is_empty(), "{changes:?}");
+        assert_eq!(changes.config.access.map(|access| access.http), to.access.clone().map(|access| access.http));
     }
 }
 
@@ -82,13 +92,17 @@ fn another_secret_in_the_same_file_is_a_change_and_is_never_shown() {
 }
 
 #[test]
-fn the_reference_names_what_is_taken() {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/ref/config.md");
-    let page = std::fs::read_to_string(path).expect("readable");
-    let part = page.split("\n## ").find(|part| part.starts_with("Reload")).expect("a part on it");
-    let paragraph = part.split("\n\n").find(|text| text.starts_with("In force at once")).expect("a list of keys");
-    let mut named: Vec<&str> = paragraph.split('`').skip(1).step_by(2).collect();
-    named.sort_unstable();
-    let live: Vec<&str> = LIVE.iter().map(|(name, _)| *name).collect();
-    assert_eq!(named, live, "docs/ref/config.md");
+fn no_change_of_the_fleets_settings_has_an_agent_start_anew() {
+    for key in crate::config::FLEETS {
+        assert!(take(key).is_some(), "{key}");
+    }
+}
+
+#[test]
+fn every_name_in_the_tables_is_that_of_a_key() {
+    let keys: Vec<String> = crate::config::reference().keys().chain(["camera".to_owned()]).collect();
+    let taken = TAKEN.iter().flat_map(|(names, _)| *names);
+    for name in taken.chain(&NEED_A_RESTART).chain(&crate::config::FLEETS) {
+        assert!(keys.iter().any(|key| is_within(key, &[name])), "{name}");
+    }
 }

@@ -108,21 +108,10 @@ fn no_key_of_the_fleet_names_a_program_or_a_file() {
         assert!(errors.contains("is no key of the fleet's settings"), "{refused}: {errors}");
     }
     // Whoever adds a key to one of these sections thinks of it.
-    let asked = crate::config::tests::every_key();
     let names = |key: &str| {
         ["file", "dir", "command", "program", "certificate", "key", "listen"].iter().any(|end| key.ends_with(end))
     };
-    for key in asked.iter().map(|asked| format!("{}.{}", asked.section, asked.key)).filter(|key| is_fleets(key)) {
+    for key in crate::config::reference().keys().filter(|key| is_fleets(key)) {
         assert!(!names(&key), "{key}");
     }
-}
-
-#[test]
-fn the_reference_names_the_keys_of_the_fleet() {
-    let page = include_str!("../../../../docs/ref/config.md");
-    let part = page.split("\n## ").find(|part| part.starts_with("The fleet's settings")).expect("a part on it");
-    let paragraph = part.split("\n\n").find(|text| text.starts_with("These keys")).expect("a list of keys");
-    let mut named: Vec<&str> = paragraph.split('`').skip(1).step_by(2).collect();
-    named.sort_unstable();
-    assert_eq!(named, FLEETS, "docs/ref/config.md");
 }

@@ -59,13 +59,17 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         secret: Secret::new(format!("whsec_{}", "A".repeat(32))),
         events: Vec::new(),
     };
-    metrics.register_collector(Webhooks::start(vec![hook]).expect("starts").collector());
+    let webhooks = Webhooks::default();
+    webhooks.follow(&[hook]);
+    metrics.register_collector(webhooks.collector());
     let read = |root: &Section<'_>| access::settings::access(&root.table("access"), false);
     let access = section::read("[[access.user]]\nwatch = [\"*\"]\n", "agent.toml", read).expect("good");
     let doorman = Arc::new(Doorman::new(access.as_ref(), Vec::new()).expect("made"));
     metrics.register_collector(doorman.collector());
     let names =
-        Names::follow(vec!["live.example".to_owned()], Vec::new(), [10, 0, 0, 7].into(), || Err("none".to_owned()));
+        Names::follow(watch::channel((vec!["live.example".to_owned()], Vec::new())).1, [10, 0, 0, 7].into(), || {
+            Err("none".to_owned())
+        });
     metrics.register_collector(names.collector());
     metrics.render(snapshot)
 }

@@ -99,7 +99,6 @@ fn questions_without_an_end_take_the_resolver_no_memory() {
             own_rtsp: "127.10.0.9:8554".to_owned(),
             login: Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
             limits: ResolverLimits::default(),
-            relay: None,
         });
         let (resolver, piece) = (resolver.await.expect("it listens"), vec![b'x'; 1 << 20]);
         let before = most_memory();

@@ -62,6 +62,12 @@ fn settings(url: &str, events: &[&str]) -> WebhookSettings {
     WebhookSettings { url: url.parse().expect("a URL"), secret: Secret::new(SECRET), events }
 }
 
+fn started(hooks: &[WebhookSettings], pace: Pace) -> Webhooks {
+    let webhooks = Webhooks { pace, ..Webhooks::default() };
+    webhooks.follow(hooks);
+    webhooks
+}
+
 fn quick() -> Pace {
     let attempt = Duration::from_secs(10);
     Pace { attempt, pauses: vec![Duration::from_millis(20); 2], longest: Duration::from_millis(400) }
@@ -87,8 +93,8 @@ fn a_signature_is_that_of_the_published_example() {
 async fn an_event_arrives_signed_and_a_hook_gets_only_what_it_wants() {
     let mut receiver = receiver(Vec::new()).await;
     let mut other = self::receiver(Vec::new()).await;
-    let hooks = vec![settings(&receiver.url, &["node.state", "drain.*"]), settings(&other.url, &[])];
-    let webhooks = Webhooks::start(hooks).expect("starts");
+    let hooks = [settings(&receiver.url, &["node.state", "drain.*"]), settings(&other.url, &[])];
+    let webhooks = started(&hooks, Pace::default());
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     let changed =
         EventKind::NodeStateChanged { from: NodeState::Active, to: NodeState::Draining, why: "order".to_owned() };
@@ -113,35 +119,35 @@ async fn an_event_arrives_signed_and_a_hook_gets_only_what_it_wants() {
 #[tokio::test]
 async fn a_failed_event_is_tried_again_under_the_same_id_and_in_order() {
     let mut receiver = receiver(vec![status(500), status(302)]).await;
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &quick()).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], quick());
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     webhooks.send(&event("e2", EventKind::NodeJoined { role: Role::Ingestion }));
     assert!(webhooks.flush(LIMIT).await);
     for id in ["e1", "e1", "e1", "e2"] {
         assert_eq!(receiver.next().await.headers["webhook-id"], id);
     }
-    let (_, hook) = &webhooks.hooks[0];
+    let (_, hook) = &webhooks.hooks()[0];
     assert_eq!((hook.delivered.load(Relaxed), hook.failed.load(Relaxed), hook.dropped.load(Relaxed)), (2, 2, 0));
 }
 
 #[tokio::test]
 async fn an_event_is_given_up_after_its_attempts_and_the_next_goes_on() {
     let mut receiver = receiver(vec![status(500), status(404), status(500)]).await;
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &quick()).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], quick());
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     webhooks.send(&event("e2", EventKind::NodeSuspected));
     assert!(webhooks.flush(LIMIT).await);
     for id in ["e1", "e1", "e1", "e2"] {
         assert_eq!(receiver.next().await.headers["webhook-id"], id);
     }
-    let (_, hook) = &webhooks.hooks[0];
+    let (_, hook) = &webhooks.hooks()[0];
     assert_eq!((hook.delivered.load(Relaxed), hook.dropped.load(Relaxed)), (1, 1));
 }
 
 #[tokio::test]
 async fn a_receiver_that_is_gone_is_told_nothing_more() {
     let mut receiver = receiver(vec![status(410)]).await;
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &quick()).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], quick());
     for id in ["e1", "e2"] {
         webhooks.send(&event(id, EventKind::NodeSuspected));
     }
@@ -150,15 +156,15 @@ async fn a_receiver_that_is_gone_is_told_nothing_more() {
     assert!(webhooks.flush(LIMIT).await);
     assert_eq!(receiver.next().await.headers["webhook-id"], "e1");
     assert!(receiver.received.try_recv().is_err());
-    assert_eq!(webhooks.hooks[0].1.dropped.load(Relaxed), 3);
-    assert_eq!(webhooks.hooks[0].1.waiting.load(Relaxed), 0);
+    assert_eq!(webhooks.hooks()[0].1.dropped.load(Relaxed), 3);
+    assert_eq!(webhooks.hooks()[0].1.waiting.load(Relaxed), 0);
 }
 
 #[tokio::test]
 async fn a_receiver_that_takes_nothing_is_found_until_it_does() {
     let receiver = receiver(vec![status(500), status(500), status(500), status(204), status(410)]).await;
     let pace = Pace { longest: Duration::from_secs(60), ..quick() };
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &pace).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], pace);
     let finder = webhooks.finder(NodeId::new("d1").expect("id"));
     let mut found = Vec::new();
     for _ in 0..3 {
@@ -173,7 +179,7 @@ async fn a_receiver_that_takes_nothing_is_found_until_it_does() {
 #[tokio::test]
 async fn a_receiver_that_is_back_gets_the_last_event_and_is_found_no_more() {
     let receiver = receiver(vec![status(500), status(500), status(500), status(204)]).await;
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &quick()).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], quick());
     let finder = webhooks.finder(NodeId::new("d1").expect("id"));
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     assert!(webhooks.flush(LIMIT).await);
@@ -189,7 +195,7 @@ async fn a_receiver_that_is_back_gets_the_last_event_and_is_found_no_more() {
 async fn a_busy_receiver_may_ask_for_time_but_not_for_too_much() {
     let later = (StatusCode::SERVICE_UNAVAILABLE, [("retry-after", "86400")]).into_response();
     let mut receiver = receiver(vec![later]).await;
-    let webhooks = Webhooks::start_with(vec![settings(&receiver.url, &[])], &quick()).expect("starts");
+    let webhooks = started(&[settings(&receiver.url, &[])], quick());
     let began = tokio::time::Instant::now();
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     assert!(webhooks.flush(LIMIT).await);
@@ -204,14 +210,14 @@ async fn a_receiver_that_hangs_holds_up_neither_the_sender_nor_other_hooks() {
     let deaf = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     let deaf_url = format!("http://{}/", deaf.local_addr().expect("address"));
     let mut receiver = receiver(Vec::new()).await;
-    let hooks = vec![settings(&deaf_url, &[]), settings(&receiver.url, &["node.joined"])];
-    let webhooks = Webhooks::start(hooks).expect("starts");
+    let hooks = [settings(&deaf_url, &[]), settings(&receiver.url, &["node.joined"])];
+    let webhooks = started(&hooks, Pace::default());
     for _ in 0..WAITING + 10 {
         webhooks.send(&event("e1", EventKind::NodeSuspected));
     }
     webhooks.send(&event("e2", EventKind::NodeJoined { role: Role::Ingestion }));
     assert_eq!(receiver.next().await.headers["webhook-id"], "e2");
-    let (_, hook) = &webhooks.hooks[0];
+    let (_, hook) = &webhooks.hooks()[0];
     // One may be on its way, out of the queue.
     assert!((9..=11).contains(&hook.dropped.load(Relaxed)), "{} dropped", hook.dropped.load(Relaxed));
     assert!(!webhooks.flush(Duration::from_millis(50)).await);
@@ -219,18 +225,19 @@ async fn a_receiver_that_hangs_holds_up_neither_the_sender_nor_other_hooks() {
 }
 
 #[tokio::test]
-async fn bad_settings_are_refused_with_what_to_do() {
-    let good = || settings("https://hooks.example.com/x", &[]);
-    let refused = |hook: WebhookSettings| Webhooks::start(vec![good(), hook]).expect_err("refused");
-    for url in ["ftp://x/", "mailto:x@example.com"] {
-        assert_eq!(refused(settings(url, &[])), InvalidWebhook::Url { number: 2 });
+async fn a_hook_that_stays_keeps_what_waits_for_it_and_one_that_goes_is_told_no_more() {
+    let (mut stays, mut goes, mut comes) =
+        (receiver(vec![status(500)]).await, receiver(Vec::new()).await, receiver(Vec::new()).await);
+    let webhooks = started(&[settings(&stays.url, &[]), settings(&goes.url, &[])], quick());
+    webhooks.send(&event("e1", EventKind::NodeSuspected));
+    webhooks.follow(&[settings(&stays.url, &[]), settings(&comes.url, &[])]);
+    webhooks.send(&event("e2", EventKind::NodeSuspected));
+    for id in ["e1", "e1", "e2"] {
+        assert_eq!(stays.next().await.headers["webhook-id"], id);
     }
-    for secret in ["", "secret", "whsec_", "whsec_c2hvcnQ=", "whsec_***"] {
-        let hook = WebhookSettings { secret: Secret::new(secret), ..good() };
-        assert_eq!(refused(hook), InvalidWebhook::Secret { number: 2 });
-    }
-    let error = refused(settings("https://x/", &["drain.*", "drain.end"]));
-    assert_eq!(error, InvalidWebhook::Event { number: 2, name: "drain.end".to_owned() });
+    assert_eq!(comes.next().await.headers["webhook-id"], "e2");
+    assert_eq!(goes.next().await.headers["webhook-id"], "e1");
+    assert!(webhooks.flush(LIMIT).await && goes.received.try_recv().is_err());
 }
 
 #[test]

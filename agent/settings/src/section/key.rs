@@ -1,0 +1,245 @@
+//! One key of a section: read by its kind, checked against its range, and entered into the reference.
+//!
+//! Each way to read it gives `None` where an error was noted. Those for keys that may be absent give `Some(None)` then.
+
+use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
+
+use mtxfleet_wire::Bitrate;
+use toml::Spanned;
+use toml::de::DeValue;
+
+use super::{Section, describe, kind, plain};
+use crate::reference::{KeyEntry, Unset};
+use crate::units;
+
+#[derive(Debug, Clone, Copy)]
+#[must_use = "a key is known once it is read"]
+pub struct Key<'s, 'a> {
+    pub(super) section: &'s Section<'a>,
+    pub(super) name: &'static str,
+    meaning: &'s str,
+    /// A default in words.
+    otherwise: Option<&'s str>,
+}
+
+impl<'s, 'a> Key<'s, 'a> {
+    pub(super) const fn new(section: &'s Section<'a>, name: &'static str, meaning: &'s str) -> Self {
+        Self { section, name, meaning, otherwise: None }
+    }
+
+    /// What holds without it, in words, where that depends on the machine or on other keys.
+    pub const fn otherwise(self, words: &'s str) -> Self {
+        Self { otherwise: Some(words), ..self }
+    }
+
+    /// A text that `parse` makes sense of, with a default, which must be valid.
+    pub fn text<T>(self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        self.enter(Unset::Default, || (format!("{default:?}"), String::new()));
+        self.text_or(default, parse)
+    }
+
+    /// A text that must be there; `example` is shown when it is not.
+    pub fn required<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        self.enter(Unset::Required, || such_as(format!("{example:?}")));
+        let value = self.parsed(None, example, parse)?;
+        if value.is_none() {
+            self.section.absent_key(self.name, &format!("is missing; write for example {} = {example:?}", self.name));
+        }
+        value
+    }
+
+    pub fn optional<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<Option<T>> {
+        self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
+        self.parsed(None, example, parse)
+    }
+
+    /// One of a few words; the first is the default.
+    pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
+        self.enter(Unset::Default, || one_of(choices));
+        self.text_or(choices[0].0, |text| find(text, choices))
+    }
+
+    pub fn optional_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<Option<T>> {
+        self.enter(Unset::Nothing, || one_of(choices));
+        self.optional(choices[0].0, |text| find(text, choices))
+    }
+
+    pub fn required_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
+        self.enter(Unset::Required, || one_of(choices));
+        self.required(choices[0].0, |text| find(text, choices))
+    }
+
+    pub fn duration(self, default: &str, range: RangeInclusive<&str>) -> Option<Duration> {
+        self.enter(Unset::Default, || (format!("{default:?}"), format!("{} to {}", range.start(), range.end())));
+        let bound = |text: &str| units::duration(text).expect("a range in the source is valid");
+        let (least, most) = (bound(range.start()), bound(range.end()));
+        self.text_or(default, |text| match units::duration(text)? {
+            value if (least..=most).contains(&value) => Ok(value),
+            _ => {
+                let (low, high) = (units::show_duration(least), units::show_duration(most));
+                Err(format!("{text:?} is out of range; give {low} to {high}"))
+            }
+        })
+    }
+
+    pub fn bitrate(self, default: &str) -> Option<Bitrate> {
+        self.text(default, |text| {
+            units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be over 0".to_owned()) })
+        })
+    }
+
+    pub fn flag(self, default: bool) -> Option<bool> {
+        self.enter(Unset::Default, || (default.to_string(), "`true`, `false`".to_owned()));
+        Some(self.boolean(Some(&default.to_string()))?.unwrap_or(default))
+    }
+
+    pub fn optional_flag(self) -> Option<Option<bool>> {
+        self.enter(Unset::Nothing, || ("true".to_owned(), "`true`, `false`".to_owned()));
+        self.boolean(None)
+    }
+
+    pub fn integer(self, default: u64, range: RangeInclusive<u64>) -> Option<u64> {
+        self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
+        Some(self.whole(Some(&default.to_string()), range)?.unwrap_or(default))
+    }
+
+    pub fn optional_integer(self, range: RangeInclusive<u64>) -> Option<Option<u64>> {
+        self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
+        self.whole(None, range)
+    }
+
+    pub fn number(self, default: f64, range: RangeInclusive<f64>) -> Option<f64> {
+        self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
+        Some(self.any_number(Some(&default.to_string()), range)?.unwrap_or(default))
+    }
+
+    pub fn optional_number(self, range: RangeInclusive<f64>) -> Option<Option<f64>> {
+        self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
+        self.any_number(None, range)
+    }
+
+    /// A list of texts, empty where it is absent; every wrong item is named.
+    pub fn list<T>(self, example: &[&str], parse: impl Fn(&str) -> Result<T, String>) -> Option<Vec<T>> {
+        self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
+        let Some(value) = self.value(Some("[]")) else { return Some(Vec::new()) };
+        let DeValue::Array(items) = value.get_ref() else {
+            return self.wrong(value, format!("is {}; write a list such as [\"a\", \"b\"]", kind(value.get_ref())));
+        };
+        let item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
+            DeValue::String(text) => self.accept(item.span(), parse(text)),
+            other => self.wrong(item, format!("holds {}; write texts in quotes", kind(other))),
+        };
+        items.iter().map(item).collect::<Vec<_>>().into_iter().collect()
+    }
+
+    /// `shown`: a value as TOML has it, which is the default where there is one, and what else may stand there. The first entry counts.
+    fn enter(&self, unset: Unset, shown: impl FnOnce() -> (String, String)) {
+        self.section.entry(|section| {
+            if section.keys.iter().all(|key| key.name != self.name) {
+                let (example, values) = shown();
+                let unset = self.otherwise.map_or(unset, |words| Unset::Depends(words.to_owned()));
+                section.keys.push(KeyEntry {
+                    name: self.name,
+                    meaning: self.meaning.to_owned(),
+                    unset,
+                    example,
+                    values,
+                });
+            }
+        });
+    }
+
+    /// A key that stands there with its `default` is compared like one that does not.
+    fn value(&self, default: Option<&str>) -> Option<&'a Spanned<DeValue<'a>>> {
+        self.section.known.borrow_mut().push(self.name);
+        let value = self.section.table.and_then(|table| table.get(self.name));
+        let written = value.map(|value| plain(value.get_ref()));
+        // Nobody can write a zero.
+        self.section.note(self.name, written.as_deref().or(self.otherwise).or(default).unwrap_or("\0"));
+        value
+    }
+
+    fn text_or<T>(&self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        self.parsed(Some(default), default, &parse)?.or_else(|| {
+            let problem = |problem| format!("the default {default:?} does not do: {problem}; set this key");
+            parse(default).map_err(|why| self.section.refuse(self.name, problem(why))).ok()
+        })
+    }
+
+    fn parsed<T>(
+        &self,
+        default: Option<&str>,
+        example: &str,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Option<Option<T>> {
+        let Some(value) = self.value(default) else { return Some(None) };
+        match value.get_ref() {
+            DeValue::String(text) => self.accept(value.span(), parse(text)).map(Some),
+            // Not repeated: it may be a password.
+            other => self.wrong(value, format!("is {}; write a text in quotes, for example {example:?}", kind(other))),
+        }
+    }
+
+    fn boolean(&self, default: Option<&str>) -> Option<Option<bool>> {
+        let Some(value) = self.value(default) else { return Some(None) };
+        match value.get_ref() {
+            DeValue::Boolean(flag) => Some(Some(*flag)),
+            other => self.wrong(value, format!("is {}; write true or false, without quotes", kind(other))),
+        }
+    }
+
+    fn whole(&self, default: Option<&str>, range: RangeInclusive<u64>) -> Option<Option<u64>> {
+        self.within(default, "a whole number", range, |value| {
+            let number = value.as_integer()?;
+            u64::try_from(i128::from_str_radix(number.as_str(), number.radix()).ok()?).ok()
+        })
+    }
+
+    fn any_number(&self, default: Option<&str>, range: RangeInclusive<f64>) -> Option<Option<f64>> {
+        self.within(default, "a number", range, |value| match value {
+            DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix()).ok().map(|n| n as f64),
+            DeValue::Float(number) => number.as_str().parse().ok(),
+            _ => None,
+        })
+    }
+
+    fn within<T: PartialOrd + std::fmt::Display>(
+        &self,
+        default: Option<&str>,
+        what: &str,
+        range: RangeInclusive<T>,
+        read: impl Fn(&DeValue<'_>) -> Option<T>,
+    ) -> Option<Option<T>> {
+        let Some(value) = self.value(default) else { return Some(None) };
+        if let Some(number) = read(value.get_ref()).filter(|number| range.contains(number)) {
+            return Some(Some(number));
+        }
+        let (written, least, most) = (describe(value.get_ref()), range.start(), range.end());
+        self.wrong(value, format!("{written} does not do; write {what} from {least} to {most}, without quotes"))
+    }
+
+    fn accept<T>(&self, span: Range<usize>, parsed: Result<T, String>) -> Option<T> {
+        parsed.map_err(|problem| self.section.wrong(self.name, Some(span), problem)).ok()
+    }
+
+    fn wrong<T>(&self, value: &Spanned<DeValue<'_>>, problem: String) -> Option<T> {
+        self.accept(value.span(), Err(problem))
+    }
+}
+
+fn such_as(example: String) -> (String, String) {
+    let values = format!("such as `{example}`");
+    (example, values)
+}
+
+fn one_of<T>(choices: &[(&str, T)]) -> (String, String) {
+    let words: Vec<String> = choices.iter().map(|(word, _)| format!("`{word:?}`")).collect();
+    (format!("{:?}", choices[0].0), words.join(", "))
+}
+
+fn find<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+    let names: Vec<String> = choices.iter().map(|(name, _)| format!("{name:?}")).collect();
+    let found = choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value);
+    found.ok_or_else(|| format!("{text:?} is not known; write {}", names.join(" or ")))
+}

@@ -1,0 +1,124 @@
+//! The parts that face people and their programs: logins, the archive, the HTTP API, webhooks, systemd.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use anyhow::Context as _;
+use mtxfleet_tls::Identity;
+use mtxfleet_wire::Role;
+use tokio::sync::mpsc;
+
+use super::configuration::Configuration;
+use super::fleet::Fleet;
+use super::server::Server;
+use super::wiring::Wiring;
+use crate::command::logins::{self, Logins};
+use crate::edge::archive::Archive;
+use crate::edge::availability_file::AvailabilityFile;
+use crate::edge::forwarder::Forwarder;
+use crate::edge::http::{EventFeed, HttpRequest, HttpServer, HttpSettings, PlaybackSettings};
+use crate::edge::registry::RegistryHandle;
+use crate::edge::systemd::Systemd;
+use crate::edge::webhook::Webhooks;
+use crate::edge::{cloud, learning, losses, strangers};
+use crate::node::event::Event;
+use crate::node::health::availability::Record;
+
+pub(super) struct Api {
+    pub server: HttpServer,
+    pub requests: mpsc::Receiver<HttpRequest>,
+    pub feed: EventFeed,
+    pub webhooks: Webhooks,
+    pub uploads: Option<mpsc::Receiver<Event>>,
+    pub recordings_fetched: Arc<AtomicU32>,
+    pub forwarder: Forwarder,
+    pub learned: mpsc::Receiver<Record>,
+}
+
+impl Api {
+    pub(super) async fn start(
+        wiring: &mut Wiring,
+        configuration: &Configuration,
+        fleet: &Fleet,
+        Server { mediamtx, .. }: &Server,
+        availability: &AvailabilityFile,
+    ) -> anyhow::Result<(Self, Logins)> {
+        let config = Arc::clone(&wiring.config);
+        let (node, cluster, snapshots) = (&config.node, &config.cluster, wiring.snapshot.subscribe());
+        if let Some(systemd) = Systemd::of_environment() {
+            tokio::spawn(systemd.follow(snapshots.clone()));
+        }
+
+        let logins = Logins::start(&config).await?;
+        if logins.servers.iter().any(|server| !server.has_company) {
+            tracing::warn!(
+                "nobody else answers MediaMTX on this machine, which lets nobody new in while this process is away; run \
+                 `mtxfleet doorman` beside the agent"
+            );
+        }
+        let doorman = &logins.doorman;
+        wiring.metrics.register_collector(doorman.collector());
+        wiring.finders.push(doorman.finder(node.id.clone()));
+        wiring.finders.push(strangers::watch(
+            node.id.clone(),
+            Arc::clone(mediamtx),
+            Arc::clone(doorman),
+            snapshots.clone(),
+        ));
+
+        let records = node.role == Role::Ingestion;
+        let folder = config.mediamtx.recording_dir.clone().filter(|_| records);
+        let signer =
+            || cloud::role_of_machine(config.cloud.as_ref().map(|cloud| &cloud.driver), &cluster.name, node.role);
+        let archive = config.archive.as_ref().map(|archive| Archive::new(archive, signer()?)).transpose()?;
+        let uploads = archive.as_ref().zip(folder.clone()).map(|(archive, folder)| {
+            archive.follow(
+                folder,
+                Arc::clone(mediamtx),
+                config.mediamtx.min_disk_free,
+                wiring.clock,
+                wiring.pace.subscribe(),
+            )
+        });
+
+        let (colleague, recordings_fetched) = (logins::colleague(&config), Arc::<AtomicU32>::default());
+        let settings = HttpSettings {
+            listen: config.http.listen,
+            identity: Identity::of(&cluster.key.agent_seed()),
+            tls: config.http.tls.clone(),
+            keys: logins::keys(&config, Some(Arc::clone(doorman))),
+            playback: PlaybackSettings {
+                server: records.then(|| config.mediamtx.playback.clone()),
+                folder,
+                archive,
+                credentials: cluster.key.fleet_credentials(),
+                colleague: colleague.clone(),
+                fetched: Arc::clone(&recordings_fetched),
+            },
+            workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
+            record: availability.path.clone(),
+            reloads: configuration.reload.clone(),
+            settings: configuration.desk(mediamtx, doorman),
+        };
+        let (feed, (requests_in, requests)) = (EventFeed::default(), mpsc::channel(64));
+        let server =
+            HttpServer::start(settings, snapshots.clone(), requests_in, feed.clone(), Arc::clone(&wiring.metrics));
+        let taken = || format!("cannot serve HTTP on {}; choose another address in http.listen", config.http.listen);
+        let server = server.await.with_context(taken)?;
+        let auth = Arc::clone(&server.auth);
+        wiring.follow(move |config| auth.replace_tokens(logins::keys(config, None)));
+        wiring.find_in(losses::watch(server.workers.clone(), snapshots.clone()));
+
+        let webhooks = Webhooks::default();
+        wiring.metrics.register_collector(webhooks.collector());
+        wiring.finders.push(webhooks.finder(node.id.clone()));
+        let hooks = webhooks.clone();
+        wiring.apply(move |config| hooks.follow(&config.webhooks));
+
+        let (client, (learned_in, learned)) = (colleague.client().build()?, mpsc::channel(1));
+        tokio::spawn(learning::from_others(client.clone(), snapshots.clone(), learned_in));
+        tokio::spawn(learning::last_day(client.clone(), snapshots, server.days.clone()));
+        let forwarder = Forwarder { client, colleague };
+        Ok((Self { server, requests, feed, webhooks, uploads, recordings_fetched, forwarder, learned }, logins))
+    }
+}

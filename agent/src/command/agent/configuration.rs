@@ -1,0 +1,122 @@
+//! The parts that change the configuration while the agent runs: the fleet's settings, and reloads.
+
+use std::sync::Arc;
+
+use mtxfleet_versions::History;
+use mtxfleet_wire::{SettingsReport, Terms};
+use tokio::sync::{mpsc, watch};
+
+use super::api::Api;
+use super::fleet::Fleet;
+use super::settings::node_settings;
+use super::wiring::Wiring;
+use crate::command::logins::Logins;
+use crate::command::reloading::{Reloading, machine_of, told};
+use crate::config::{Cluster, Config, ConfigErrors, Inventory};
+use crate::edge::access::Doorman;
+use crate::edge::http::ReloadOrder;
+use crate::edge::http::fleet_settings::{Desk, SettingsRequest};
+use crate::edge::mediamtx::MediaMtx;
+use crate::edge::settings::disk::{self, Saved};
+use crate::edge::settings::{self, Check, Keeper};
+use crate::edge::state_file::StateFile;
+use crate::node::event::Event;
+use crate::node::sizing::controls::SavedControls;
+
+pub(super) struct Configuration {
+    cluster: Cluster,
+    file: StateFile<Saved>,
+    saved: Saved,
+    history: watch::Sender<Arc<History>>,
+    own: watch::Sender<Vec<String>>,
+    change: mpsc::Sender<SettingsRequest>,
+    changes: mpsc::Receiver<SettingsRequest>,
+    pub reload: mpsc::Sender<ReloadOrder>,
+    reloads: mpsc::Receiver<ReloadOrder>,
+}
+
+impl Configuration {
+    /// With the fleet's settings as they are on disk.
+    pub(super) fn open(wiring: &Wiring) -> anyhow::Result<Self> {
+        let cluster = wiring.config.cluster.clone();
+        let (file, saved) = wiring.file::<Saved>(disk::FILE)?;
+        let saved = saved.and_then(|saved| saved.if_of(&cluster)).unwrap_or_default();
+        wiring.fleets.send_replace(saved.text().map(Arc::from));
+        let (history, own) = (watch::Sender::default(), watch::Sender::new(wiring.config.own.keys.clone()));
+        let ((change, changes), (reload, reloads)) = (mpsc::channel(8), mpsc::channel(4));
+        Ok(Self { cluster, file, saved, history, own, change, changes, reload, reloads })
+    }
+
+    pub(super) fn report(&self) -> SettingsReport {
+        settings::report(&self.saved, &self.cluster)
+    }
+
+    pub(super) fn desk(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>) -> Desk {
+        Desk {
+            history: self.history.subscribe(),
+            changes: self.change.clone(),
+            own: self.own.subscribe(),
+            key: self.cluster.key,
+            mediamtx: Arc::clone(mediamtx),
+            doorman: Arc::clone(doorman),
+        }
+    }
+
+    /// Once every part has said what it follows. Gives what [`Reloading::run`] takes, and what the node is told.
+    pub(super) fn start(
+        self,
+        wiring: &mut Wiring,
+        fleet: &Fleet,
+        api: &Api,
+        logins: Logins,
+    ) -> (Reloading, mpsc::Receiver<ReloadOrder>, mpsc::Receiver<Event>) {
+        let (config, facts, (node, events)) = (Arc::clone(&wiring.config), fleet.facts.clone(), mpsc::channel(1));
+        let refused = watch::Sender::new(told(&config.node.id, &config.own.differing, &[]));
+        wiring.find_in(refused.subscribe());
+        wiring.finders.push(settings::finder(self.history.subscribe()));
+        let keeper = Keeper {
+            cluster: self.cluster,
+            file: self.file,
+            saved: self.saved,
+            first: wiring.path.with_file_name(disk::FIRST),
+            check: check(wiring),
+            text: wiring.fleets.clone(),
+            history: self.history,
+            reloads: self.reload,
+            node: node.clone(),
+            snapshots: wiring.snapshot.subscribe(),
+            client: api.forwarder.client.clone(),
+            colleague: api.forwarder.colleague.clone(),
+            refused: None,
+        };
+        tokio::spawn(keeper.run(self.changes));
+        let reloading = Reloading {
+            path: wiring.path.clone(),
+            running: Config::clone(&config),
+            followers: std::mem::take(&mut wiring.followers),
+            logins,
+            resolver: fleet.resolver.clone(),
+            fleets: wiring.fleets.subscribe(),
+            own: self.own,
+            refused,
+            settings: Box::new(move |config| {
+                node_settings(config, facts.clone(), Terms::default(), SavedControls::default())
+            }),
+            node,
+        };
+        (reloading, self.reloads, events)
+    }
+}
+
+fn check(wiring: &Wiring) -> Check {
+    let (path, machine, key) = (wiring.path.clone(), machine_of(&wiring.config), wiring.config.cluster.key);
+    Arc::new(move |text| {
+        let read = Config::load_over(&path, machine.clone(), Some(text));
+        let mut errors: Vec<String> = read.err().iter().flat_map(ConfigErrors::lines).collect();
+        match Inventory::of_settings(text, &key) {
+            Ok(inventory) => errors.extend(inventory.problems.lines()),
+            Err(wrong) => errors.extend(wrong.lines()),
+        }
+        errors
+    })
+}

@@ -1,0 +1,78 @@
+//! The parts that face this node's MediaMTX: looks at it, its file, the cameras that it pulls.
+
+use std::sync::Arc;
+
+use mtxfleet_wire::Role;
+use tokio::sync::mpsc;
+
+use super::settings::certificate_files;
+use super::wiring::Wiring;
+use crate::command::tokens;
+use crate::config::{CameraFields, InventorySource};
+use crate::edge::mediamtx::{AllAtOnce, LetGo, MediaMtx, Pulls, Warmer, look_at_server};
+use crate::edge::server_file::Keeper;
+use crate::edge::{certificates, inventory};
+use crate::node::cameras::InventoryNews;
+use crate::node::effect::PullOrders;
+use crate::node::event::Event;
+use crate::node::server::sample::{ServerProblem, ServerSample};
+
+pub(super) struct Server {
+    pub mediamtx: Arc<MediaMtx>,
+    pub looks: mpsc::Receiver<Result<ServerSample, ServerProblem>>,
+    pub warmer: Warmer,
+    pub let_go: LetGo,
+    pub pulls: Option<Pulls>,
+    pub pull_events: Option<mpsc::Receiver<Event>>,
+    pub inventory: Option<mpsc::Receiver<InventoryNews>>,
+    pub inventory_in_registry: inventory::Reading<CameraFields>,
+}
+
+impl Server {
+    pub(super) fn start(wiring: &mut Wiring) -> anyhow::Result<Self> {
+        let config = Arc::clone(&wiring.config);
+        let (key, rendered) = (config.cluster.key, &config.mediamtx.rendered);
+        let (mediamtx, warmer) = config.mediamtx.start(&config.node.id, &key.fleet_credentials())?;
+        let (file, gone) = wiring.file("paths.json")?;
+        let let_go = LetGo::start(Arc::clone(&mediamtx), file, gone.unwrap_or_default());
+
+        // The fleet's settings may name cameras later.
+        let pulls_here = config.node.role == Role::Ingestion;
+        let by_file = rendered.file.clone().map(|file| AllAtOnce::new(file, rendered.program.clone()));
+        let (pulls, pull_events) = pulls_here.then(|| Pulls::start(Arc::clone(&mediamtx), by_file)).unzip();
+        if config.cameras.is_none() {
+            pulls.iter().for_each(|pulls| pulls.order(PullOrders::default()));
+        }
+        let inventory = match config.cameras.as_ref().map(|cameras| &cameras.inventory) {
+            Some(InventorySource::File(file)) => Some(inventory::watch_file(file.clone(), key)),
+            Some(InventorySource::Redis) => None,
+            Some(InventorySource::Fleet) | None => {
+                pulls_here.then(|| inventory::of_settings(wiring.fleets.subscribe(), key))
+            }
+        };
+        let passwords = config.cameras.as_ref().map(|cameras| cameras.password_dir.clone());
+        let inventory_in_registry = inventory::Reading::of_registry(passwords.unwrap_or_default(), key);
+
+        // Its certificate is there before a file names it.
+        let path = wiring.path.clone();
+        wiring.apply(move |config| tokens::write_down(&path, config));
+        if let Some(file) = rendered.file.clone() {
+            let (configs, orders) =
+                (wiring.watch(|config| Arc::new(config.clone())), pulls.as_ref().map(Pulls::orders));
+            tokio::spawn(Keeper::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock).run());
+        }
+        wiring.find_in(certificates::watch(config.node.id.clone(), certificate_files(&config)));
+
+        let (sizes, (looks_in, looks)) = (wiring.watch(|config| config.orchestrator.enabled), mpsc::channel(1));
+        let (every, glances) = (config.mediamtx.sample_every, move || pulls_here || *sizes.borrow());
+        tokio::spawn(look_at_server(
+            Arc::clone(&mediamtx),
+            wiring.clock,
+            every,
+            glances,
+            wiring.pace.subscribe(),
+            looks_in,
+        ));
+        Ok(Self { mediamtx, looks, warmer, let_go, pulls, pull_events, inventory, inventory_in_registry })
+    }
+}

@@ -1,0 +1,92 @@
+//! What every part of an agent is started with, and where it enters what it counts, finds wrong, and follows.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mtxfleet_wire::{Finding, UnixMillis, with_causes};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use crate::command::reloading::Follower;
+use crate::config::Config;
+use crate::edge::clock::Clock;
+use crate::edge::http::{Metrics, Snapshot};
+use crate::edge::state_dir::{StateDir, Writer};
+use crate::edge::state_file::StateFile;
+use crate::edge::trouble::Finder;
+use crate::node::effect::Pace;
+
+pub(super) struct Wiring {
+    /// As it was at the start.
+    pub config: Arc<Config>,
+    pub path: PathBuf,
+    pub clock: Clock,
+    pub started: UnixMillis,
+    pub state: StateDir,
+    pub metrics: Arc<Metrics>,
+    pub snapshot: watch::Sender<Arc<Snapshot>>,
+    pub pace: watch::Sender<Pace>,
+    /// The fleet's settings; `None`: not known.
+    pub fleets: watch::Sender<Option<Arc<str>>>,
+    /// For the verdict.
+    pub finders: Vec<Finder>,
+    /// Told of another configuration, in this order.
+    pub followers: Vec<Follower>,
+}
+
+impl Wiring {
+    pub(super) fn open(config: Config, path: PathBuf) -> anyhow::Result<Self> {
+        let (clock, started) = (Clock::start(), Clock::wall());
+        let writer = Writer { node: config.node.id.clone(), instance: config.node.instance.clone() };
+        let starting = Snapshot::starting(config.cluster.name.as_str(), &config.node.id, started);
+        Ok(Self {
+            state: StateDir::open(&config.node.state_dir, writer)?,
+            config: Arc::new(config),
+            path,
+            clock,
+            started,
+            metrics: Arc::default(),
+            snapshot: watch::Sender::new(Arc::new(starting)),
+            pace: watch::Sender::new(Pace::Calm),
+            fleets: watch::Sender::new(None),
+            finders: Vec::new(),
+            followers: Vec::new(),
+        })
+    }
+
+    /// A file of the state folder, and what it holds; when that cannot be read it is said, and nothing is held.
+    pub(super) fn file<T>(&self, name: &str) -> anyhow::Result<(StateFile<T>, Option<T>)>
+    where
+        T: Serialize + DeserializeOwned + Send + 'static,
+    {
+        let file = StateFile::open(&self.state, name)?;
+        let held = file.load().unwrap_or_else(|error| {
+            tracing::error!(error = %with_causes(&error), "no saved state; repair the file, or remove it");
+            None
+        });
+        Ok((file, held))
+    }
+
+    /// With each later configuration.
+    pub(super) fn follow(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
+        self.followers.push(Box::new(follower));
+    }
+
+    /// With this one, and each later one.
+    pub(super) fn apply(&mut self, follower: impl Fn(&Config) + Send + Sync + 'static) {
+        follower(&self.config);
+        self.follow(follower);
+    }
+
+    /// A part of the configuration, as it is now and later.
+    pub(super) fn watch<T: Send + Sync + 'static>(&mut self, part: fn(&Config) -> T) -> watch::Receiver<T> {
+        let (tell, told) = watch::channel(part(&self.config));
+        self.follow(move |config| _ = tell.send_replace(part(config)));
+        told
+    }
+
+    pub(super) fn find_in(&mut self, findings: watch::Receiver<Vec<Finding>>) {
+        self.finders.push(Box::new(move || findings.borrow().clone()));
+    }
+}

@@ -1,0 +1,101 @@
+//! Who gets in where, from the configuration.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use mediamtx_config::Document;
+use mtxfleet_settings::Credentials;
+use mtxfleet_tls::Identity;
+
+use crate::config::{ClusterKey, Config, Secret};
+use crate::edge::access::{Doorman, DoormanServer};
+use crate::edge::colleague::Colleague;
+use crate::edge::http::Keys;
+
+/// What the agent's HTTP API takes.
+pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
+    let shown =
+        |secrets: &[Secret]| -> Vec<String> { secrets.iter().map(|secret| secret.expose().to_owned()).collect() };
+    Keys {
+        operators: shown(&config.http.tokens),
+        workers: shown(&config.http.worker_tokens),
+        agents: config.cluster.good_keys().map(ClusterKey::agent_token).collect(),
+        doorman,
+        strict: config
+            .cluster
+            .strict
+            .then(|| config.access.iter().flat_map(|access| access.balancers.clone()).collect()),
+    }
+}
+
+/// What it shows to other agents.
+pub(super) fn colleague(config: &Config) -> Colleague {
+    let before = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
+    Colleague {
+        token: config.cluster.key.agent_token(),
+        // Nodes of a release that would need it are in no strict fleet.
+        before: before.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned()),
+        certificates: config.cluster.good_keys().map(|key| Identity::of(&key.agent_seed()).fingerprint()).collect(),
+    }
+}
+
+/// The doorman, and where it answers MediaMTX.
+#[derive(Debug)]
+pub(super) struct Logins {
+    pub doorman: Arc<Doorman>,
+    pub servers: Vec<DoormanServer>,
+}
+
+impl Logins {
+    /// Answers where MediaMTX has to ask, and where it still does: its file goes on naming that address until nobody is connected.
+    pub(super) async fn start(config: &Config) -> anyhow::Result<Self> {
+        let doorman = Arc::new(Doorman::new(config.access.as_ref(), members(config))?);
+        let mut logins = Self { doorman, servers: Vec::new() };
+        logins.follow(config).await?;
+        if let Some(address) = asked_at(config)
+            && let Err(error) = logins.listen(address).await
+        {
+            // Perhaps for this another was chosen.
+            tracing::warn!(%address, %error, "MediaMTX still asks here who may come in, and this cannot listen there");
+        }
+        Ok(logins)
+    }
+
+    /// # Errors
+    /// It cannot listen where MediaMTX is to ask; then nothing has changed.
+    pub(super) async fn follow(&mut self, config: &Config) -> anyhow::Result<()> {
+        if let Some(access) = config.access.as_ref().filter(|access| access.needs_doorman()) {
+            let why = || format!("access.doorman: cannot listen on {}; choose another address", access.doorman);
+            self.listen(access.doorman).await.with_context(why)?;
+        }
+        self.doorman.follow(config.access.as_ref(), members(config));
+        Ok(())
+    }
+
+    async fn listen(&mut self, address: SocketAddr) -> std::io::Result<()> {
+        if self.servers.iter().all(|server| server.address() != address) {
+            self.servers.push(DoormanServer::start(address, Arc::clone(&self.doorman)).await?);
+        }
+        Ok(())
+    }
+
+    /// Answers the questions that have come, and takes no more.
+    pub(super) async fn leave(self) {
+        for server in self.servers {
+            server.leave().await;
+        }
+    }
+}
+
+fn members(config: &Config) -> Vec<Credentials> {
+    config.cluster.good_keys().map(ClusterKey::fleet_credentials).collect()
+}
+
+/// Where the file that an agent wrote tells MediaMTX to ask.
+fn asked_at(config: &Config) -> Option<SocketAddr> {
+    let text = std::fs::read_to_string(config.mediamtx.rendered.file.as_ref()?).ok()?;
+    let mut lines = Document::is_rendered(&text).then(|| text.lines())?;
+    let address = lines.find_map(|line| line.strip_prefix("authHTTPAddress: \"http://")?.strip_suffix("/\""))?;
+    address.parse().ok().filter(|address: &SocketAddr| address.ip().is_loopback())
+}
