@@ -63,7 +63,7 @@ pub struct Config {
     pub distribution: Distribution,
     pub balancer: Balancer,
     /// `[drain]`, with `expected_pollers` and `quiet` of `[balancer.haproxy]` in it.
-    pub drain: mtxfleet_drain::Settings,
+    pub drain: mtxfleet_drain::DrainSettings,
     /// `drain.on_complete = "exit"`: the agent ends when a drain has.
     pub exit_when_drained: bool,
     /// `[cloud]` (none: the fleet neither grows nor ends machines).
@@ -289,7 +289,7 @@ fn sections(
         http: http?,
         resolver: resolver?,
         distribution: source?,
-        drain: mtxfleet_drain::Settings {
+        drain: mtxfleet_drain::DrainSettings {
             expected_pollers: balancer.expected_pollers.clone(),
             quiet: balancer.quiet,
             let_go_after,

@@ -19,17 +19,17 @@ use crate::config::CameraFields;
 use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::clock::Clock;
 use crate::edge::cloud::CloudHandle;
+use crate::edge::diagnostics::Diagnostics;
 use crate::edge::forwarder::Forwarder;
 use crate::edge::gossip::Gossip;
 use crate::edge::http::{EventFeed, HttpRequest, Snapshot};
 use crate::edge::inventory;
 use crate::edge::load_balancer::{AgentCheck, Poll};
-use crate::edge::mediamtx::{LetGo, MediaMtx, Pulls, Warmer};
+use crate::edge::mediamtx::{MediaMtx, Pulls, RemovedPaths, Warmer};
 use crate::edge::names::Names;
 use crate::edge::registry::{RegistryEvent, RegistryHandle};
 use crate::edge::resolver::Resolver;
 use crate::edge::state_file::StateFile;
-use crate::edge::surroundings::Surroundings;
 use crate::edge::system::MachineSampler;
 use crate::edge::webhook::Webhooks;
 use crate::node::cameras::InventoryNews;
@@ -59,7 +59,7 @@ pub struct Edges {
     pub cloud: Option<CloudHandle>,
     pub mediamtx: Arc<MediaMtx>,
     pub warmer: Warmer,
-    pub let_go: LetGo,
+    pub removed_paths: RemovedPaths,
     /// `None` where no inventory of cameras is configured.
     pub pulls: Option<Pulls>,
     /// Of cameras in the registry.
@@ -80,7 +80,7 @@ pub struct Edges {
     /// `mediamtx.restart_command`; empty where none is configured.
     pub restart_command: Vec<String>,
     pub checked: mpsc::Sender<Checked>,
-    pub surroundings: Surroundings,
+    pub diagnostics: Diagnostics,
     pub names: Names,
 }
 
@@ -344,9 +344,9 @@ impl EventLoop {
             let sample = self.edges.machine.sample();
             let fetched = self.edges.recordings_fetched.load(Ordering::Relaxed);
             let sent = self.edges.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
-            let surroundings = Event::Surroundings(self.edges.surroundings.look());
+            let diagnostics = Event::Diagnostics(self.edges.diagnostics.look());
             let names = self.edges.names.news().map(Event::Names);
-            let seen = [Event::Machine(sample), Event::RecordingsFetched(fetched), surroundings];
+            let seen = [Event::Machine(sample), Event::RecordingsFetched(fetched), diagnostics];
             for event in seen.into_iter().chain(sent.then_some(Event::SentToOwner)).chain(names) {
                 let effects = self.node.apply(self.now(), event);
                 self.perform(effects).await;

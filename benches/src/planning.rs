@@ -15,7 +15,9 @@ use crate::figure::{Figure, cpu_time};
 use mtxfleet_leader::engine::Policy;
 use mtxfleet_leader::placement::Placer;
 use mtxfleet_leader::random::Random;
-use mtxfleet_leader::{Manner, Member, Orchestrator, Peer, Seen, distribution_orchestrator, ingestion_orchestrator};
+use mtxfleet_leader::{
+    Assessed, Manner, Member, Orchestrator, Peer, distribution_orchestrator, ingestion_orchestrator,
+};
 use mtxfleet_wire::{LoadReport, Mono, NodeId, NodeState, Role, RunId, ServerHealth, StreamName, Token, UnixMillis};
 use serde_json::json;
 
@@ -47,7 +49,7 @@ fn steering(role: Role) -> Duration {
         change(&mut fleet, &mut random, &mut scale);
         let now = Mono(Duration::from_secs(1) * look);
         let before = cpu_time();
-        let nodes = orchestrator.nodes(fleet.iter().map(|member| Seen::new(member, Mono::default())));
+        let nodes = orchestrator.nodes(fleet.iter().map(|member| Assessed::new(member, Mono::default())));
         let steered = orchestrator.steer(now, UnixMillis(0), token, &nodes, None, Manner::Act);
         took.push(cpu_time().saturating_sub(before));
         plans += u32::from(steered.plan.is_some());

@@ -35,14 +35,14 @@ const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 const DISK_AGAIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Settings {
+pub struct ElectionSettings {
     /// Whether this node may lead at all. One that may not still keeps terms and obeys plans.
     pub candidate: bool,
     /// How long a lease lasts in Redis; 6 s.
     pub ttl: Duration,
 }
 
-impl Settings {
+impl ElectionSettings {
     /// By how much a holder's clock may run slow against Redis's: a fiftieth, a hundred times what quartz does.
     fn margin(self) -> Duration {
         self.ttl / 50
@@ -70,7 +70,7 @@ impl Settings {
     }
 }
 
-impl Default for Settings {
+impl Default for ElectionSettings {
     fn default() -> Self {
         Self { candidate: true, ttl: Duration::from_secs(6) }
     }
@@ -144,7 +144,7 @@ pub struct Election {
     role: Role,
     node: NodeId,
     run: RunId,
-    settings: Settings,
+    settings: ElectionSettings,
     state: NodeState,
 
     /// The highest tokens heard, those being written to disk, and those that are there.
@@ -177,7 +177,7 @@ struct Holding {
 impl Election {
     /// `kept` is what was on disk at start.
     #[must_use]
-    pub fn new(role: Role, node: NodeId, run: RunId, settings: Settings, kept: Terms) -> Self {
+    pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, kept: Terms) -> Self {
         Self {
             role,
             node,

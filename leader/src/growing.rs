@@ -46,7 +46,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const AFTER_REFUSAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Settings {
+pub struct GrowthSettings {
     /// The orchestrator lists its group so often; 5 s.
     pub poll_every: Duration,
     /// An instance that was asked for counts as launching for so long; 10 min.
@@ -127,7 +127,7 @@ struct Listing {
 #[derive(Debug)]
 pub struct Growing {
     role: Role,
-    settings: Settings,
+    settings: GrowthSettings,
     mandate: Option<Mandate>,
     /// The registry knows a later term than this one.
     fenced: Option<Token>,
@@ -152,7 +152,7 @@ pub struct Growing {
 
 impl Growing {
     #[must_use]
-    pub fn new(role: Role, settings: Settings) -> Self {
+    pub fn new(role: Role, settings: GrowthSettings) -> Self {
         Self {
             role,
             settings,

@@ -36,7 +36,7 @@ pub mod simulation;
 mod fixtures;
 
 pub use fleet_view::{Fleet, Member, Peer};
-pub use node_view::Seen;
+pub use node_view::Assessed;
 pub use note::Note;
 pub use orchestrator::{Manner, Orchestrator, Steered};
 

@@ -7,7 +7,7 @@ use crate::fleet_view::Member;
 
 /// A member as an orchestrator takes it, which may know more of it than gossip.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
+pub struct Assessed<'a> {
     pub member: &'a Member,
     pub liveness: Liveness,
     /// Its figures are of now. Those that are not are unknown.
@@ -22,7 +22,7 @@ pub struct Seen<'a> {
     pub can_return: bool,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> Assessed<'a> {
     /// As gossip has it; `now` tells how old its figures are.
     #[must_use]
     pub fn new(member: &'a Member, now: Mono) -> Self {
@@ -54,7 +54,7 @@ impl<'a> Seen<'a> {
 }
 
 /// `None` for a node of the other role, or one that is gone. Nodes that say nothing of themselves yet are launching.
-pub(crate) fn node(role: Role, seen: Seen<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
+pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
     let peer = &seen.member.peer;
     let facts = peer.facts.as_ref().filter(|facts| facts.role == role)?;
     let load = seen.load();
@@ -127,8 +127,8 @@ mod tests {
     }
 
     /// Taken to be fresh.
-    fn seen(fleet: &[Member]) -> impl Iterator<Item = Seen<'_>> {
-        fleet.iter().map(|member| Seen::new(member, Mono::default()))
+    fn seen(fleet: &[Member]) -> impl Iterator<Item = Assessed<'_>> {
+        fleet.iter().map(|member| Assessed::new(member, Mono::default()))
     }
 
     fn steer(orchestrator: &mut Orchestrator, at: u64, fleet: &[Member]) -> Steered {
@@ -242,7 +242,7 @@ mod tests {
     fn figures_that_are_not_of_now_are_unknown() {
         let orchestrator = orchestrator(Role::Distribution, distribution_orchestrator::policy());
         let member = member("d1", Role::Distribution, Some(5));
-        let nodes = orchestrator.nodes([Seen { is_fresh: false, ..Seen::new(&member, Mono::default()) }]);
+        let nodes = orchestrator.nodes([Assessed { is_fresh: false, ..Assessed::new(&member, Mono::default()) }]);
         assert_eq!((nodes[0].condition, nodes[0].cpu), (Condition::Serving, None));
         assert!(nodes[0].loads.is_empty(), "{nodes:?}");
     }

@@ -14,7 +14,7 @@ use mtxfleet_wire::{Mono, NodeId, Role, Token, UnixMillis};
 use crate::engine::victim::{self, VictimReason};
 use crate::engine::{Condition, Decision, Engine, NodeView, Outcome, Policy, PolicyError, Reason, Snapshot};
 use crate::health::DOUBTED_FOR;
-use crate::node_view::{self, Seen};
+use crate::node_view::{self, Assessed};
 use crate::plan::{Plan, PlanId};
 use crate::plan_checker::{self, Given};
 use crate::renewal::{self, Step};
@@ -74,7 +74,7 @@ impl Orchestrator {
     }
 
     /// Its cluster as the engine counts it; nodes of the other role are passed over.
-    pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = Seen<'a>>) -> Vec<NodeView> {
+    pub fn nodes<'a>(&self, fleet: impl IntoIterator<Item = Assessed<'a>>) -> Vec<NodeView> {
         let metrics = &self.policy().metrics;
         fleet.into_iter().filter_map(|seen| node_view::node(self.role, seen, metrics)).collect()
     }

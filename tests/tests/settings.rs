@@ -10,7 +10,7 @@ use mtxfleet_tests::lab::operator::mtxfleet;
 use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use mtxfleet_tests::lab::{self, Lab};
 use mtxfleet_tests::publisher::{Media, Publisher};
-use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsReport, SettingsVersion, SettingsView};
+use mtxfleet_wire::{Role, SettingsId, SettingsOrder, SettingsReport, SettingsVersion, SettingsView};
 
 const VIDEO: Media =
     Media { media: "video", payload_type: 96, rtpmap: Some("H264/90000"), fmtp: Some("packetization-mode=1") };
@@ -112,4 +112,56 @@ async fn a_user_of_one_node_is_one_of_all_and_changes_made_at_once_end_alike_eve
     run(&["settings", "restore", from.as_str()], &third).await;
     wait_alike(&lab).await.expect("soon");
     assert_eq!(settings(&second).await.expect("answered").text, before.text);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_key_is_in_force_without_anybody_restarting_an_agent() {
+    let _turn = lab::turn().await;
+    let lab = Lab::builder().ingestion(1).distribution(1).cameras([CameraKind::H264]).start().await.expect("a fleet");
+    let (node, at) = (&lab.nodes[1], &lab.nodes[1].agent.api);
+    let started = async || at.member().await.expect("answered").facts.expect("known").started;
+    let first = started().await;
+    let receiver = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let doorman = lab::address::Loopback::next().port().expect("a port");
+    let file = lab.folder().join("settings.toml");
+    let edit = async |text: String| {
+        std::fs::write(&file, text).expect("written");
+        let args = ["settings", "edit", "--from", file.to_str().expect("text"), "--agent", &at.url];
+        let (done, said) = mtxfleet(at.token(), &args).await.expect("it runs");
+        assert!(done && said.contains("In force on 2 node(s)"), "{said}");
+    };
+    let leads = async |wanted: bool| {
+        let is_so = async || {
+            let view = at.orchestrator(Role::Distribution).await?;
+            ensure!(view.leader.is_some() == wanted && view.off != wanted, "{view:?}");
+            Ok(())
+        };
+        wait_for(format!("somebody to lead: {wanted}"), PATIENCE, is_so).await.expect("in time");
+    };
+    let reload = async |change: &dyn Fn(String) -> String| {
+        node.reconfigure(lab.folder(), change).expect("written");
+        let (done, said) = mtxfleet(at.token(), &["reload", "--agent", &at.url]).await.expect("it runs");
+        assert!(done, "{said}");
+        said
+    };
+
+    let (url, secret) = (receiver.local_addr().expect("bound"), "A".repeat(32));
+    edit(format!("orchestrator.enabled = true\n[[webhook]]\nurl = \"http://{url}/\"\nsecret = \"whsec_{secret}\"\n"))
+        .await;
+    leads(true).await;
+    edit(format!("[[webhook]]\nurl = \"http://{url}/\"\nsecret = \"whsec_{secret}\"\n")).await;
+    leads(false).await;
+    let said = reload(&|text| format!("{text}\n[access]\nhttp = \"http://{url}/\"\ndoorman = \"{doorman}\"\n")).await;
+    assert!(said.contains("access.http is in force"), "{said}");
+    tokio::net::TcpStream::connect(doorman).await.expect("MediaMTX is answered there");
+    assert_eq!(started().await, first, "running parts took all of that");
+
+    let said = reload(&|text| text.replace("[gossip]", "[gossip]\ninterval = \"150ms\"")).await;
+    assert!(said.contains("gossip.interval is in force"), "{said}");
+    assert!(started().await > first, "it started anew for that");
+    assert!(reload(&|text| text).await.contains("nothing has changed"));
+    tokio::time::timeout(PATIENCE, receiver.accept())
+        .await
+        .expect("the webhook hears of a node that joins")
+        .expect("it connects");
 }

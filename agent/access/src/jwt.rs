@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use mtxfleet_platform::clock::Clock;
-use mtxfleet_platform::trouble::Trouble;
+use mtxfleet_platform::last_error::LastError;
 use mtxfleet_wire::with_causes;
 use ring::signature::{self as sig, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
@@ -37,12 +37,12 @@ const LONGEST_SET: usize = 256 * 1024;
 pub(super) struct Tokens {
     settings: settings::Tokens,
     client: reqwest::Client,
-    known: Mutex<Known>,
-    pub(super) trouble: Trouble,
+    known: Mutex<KeySet>,
+    pub(super) last_error: LastError,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KeySet {
     keys: Arc<[Key]>,
     read: Option<Instant>,
     failed: bool,
@@ -50,7 +50,7 @@ struct Known {
 
 impl Tokens {
     pub(super) fn new(settings: settings::Tokens, client: reqwest::Client) -> Self {
-        Self { settings, client, known: Mutex::default(), trouble: Trouble::default() }
+        Self { settings, client, known: Mutex::default(), last_error: LastError::default() }
     }
 
     pub(super) async fn allow(&self, question: &Question) -> bool {
@@ -81,12 +81,12 @@ impl Tokens {
             match set {
                 Ok(keys) => {
                     known.keys = keys;
-                    self.trouble.note(None);
+                    self.last_error.note(None);
                 }
                 Err(error) => {
                     tracing::warn!(error, "access.jwks cannot be read; tokens of keys known so far are good");
                     if !is_known {
-                        self.trouble.note(Some(error));
+                        self.last_error.note(Some(error));
                     }
                 }
             }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use mtxfleet_node::verdict::kinds;
 use mtxfleet_platform::figures;
 use mtxfleet_platform::figures::Collector;
-use mtxfleet_platform::trouble::{Finder, Trouble};
+use mtxfleet_platform::last_error::{Finder, LastError};
 use mtxfleet_settings::Credentials;
 use mtxfleet_wire::{Attempt, Mono, NodeId, Refusals};
 use reqwest::StatusCode;
@@ -99,7 +99,7 @@ struct Rules {
     users: Vec<User>,
     guards: bool,
     tokens: Option<(Tokens, Arc<jwt::Tokens>)>,
-    http: Option<(Url, Arc<Trouble>)>,
+    http: Option<(Url, Arc<LastError>)>,
 }
 
 #[derive(Debug, Default)]
@@ -262,7 +262,7 @@ impl Doorman {
     }
 
     async fn is_known_elsewhere(&self, question: &Question) -> bool {
-        let Some((http, trouble)) = self.rules().http.clone() else { return false };
+        let Some((http, last_error)) = self.rules().http.clone() else { return false };
         let Ok(body) = serde_json::to_vec(question) else { return false };
         let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
         let answer = answer.and_then(|answer| match answer.status() {
@@ -274,7 +274,7 @@ impl Doorman {
         });
         match answer {
             Ok(answer) => {
-                trouble.note(None);
+                last_error.note(None);
                 answer.status().is_success()
             }
             Err(error) => {
@@ -282,7 +282,7 @@ impl Doorman {
                 // Without its address, which may hold a secret.
                 let error = mtxfleet_wire::with_causes(&error.without_url());
                 tracing::warn!(error, "access.http does not answer: whoever it knows is refused");
-                trouble.note(Some(error));
+                last_error.note(Some(error));
                 false
             }
         }
@@ -293,8 +293,8 @@ impl Doorman {
         let doorman = Arc::clone(self);
         Box::new(move || {
             let Rules { http, tokens, .. } = &*doorman.rules();
-            let of_http = http.as_ref().and_then(|(_, trouble)| trouble.lately(AWAY_FOR));
-            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.trouble.lately(AWAY_FOR));
+            let of_http = http.as_ref().and_then(|(_, last_error)| last_error.lately(AWAY_FOR));
+            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.last_error.lately(AWAY_FOR));
             let away = [("http", of_http), ("jwks", of_tokens)];
             let whys = away.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
             let away = kinds::LOGIN_SERVER_AWAY.found_for(&node, whys);

@@ -131,7 +131,7 @@ async fn a_login_server_that_sends_strangers_to_its_page_lets_nobody_in() {
 fn no_proxy_of_the_environment_is_told_passwords() {
     let doorman = doorman("http = \"http://127.0.0.1:1/\"\n");
     let has_proxies = |client: &reqwest::Client| format!("{client:?}").contains("proxies");
-    let direct = mtxfleet_platform::colleague::direct().build().unwrap();
+    let direct = mtxfleet_platform::agent_login::direct().build().unwrap();
     assert!(has_proxies(&reqwest::Client::new()));
     assert!(!has_proxies(&doorman.client) && !has_proxies(&direct));
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use url::Url;
 
 use crate::Error;
-use crate::config::{Settings, StreamConfig};
+use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
 use crate::notices::in_own_order;
 use crate::redundancy::get;
@@ -29,7 +29,7 @@ const ASKED: usize = 4;
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
 /// Warns of everything that does not work.
-pub(crate) async fn check(settings: Settings, http: reqwest::Client) {
+pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
     let stream = settings.stream.as_str();
     if let Err(why) = redis_of(&settings).await {
         tracing::warn!(stream, why, "no notice of a drain will come by Redis");
@@ -42,7 +42,7 @@ pub(crate) async fn check(settings: Settings, http: reqwest::Client) {
     futures::future::join_all(asked).await;
 }
 
-async fn redis_of(settings: &Settings) -> Result<(), String> {
+async fn redis_of(settings: &CheckedConfig) -> Result<(), String> {
     let Some(redis) = &settings.redis else { return Ok(()) };
     match redis.ask(redis::cmd("EXISTS").arg(settings.keys.nodes())).await? {
         true => Ok(()),
@@ -50,7 +50,7 @@ async fn redis_of(settings: &Settings) -> Result<(), String> {
     }
 }
 
-async fn agent(settings: &Settings, http: &reqwest::Client, agent: &Url) -> Result<(), String> {
+async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) -> Result<(), String> {
     let fleet: FleetView = get(http, agent, "fleet").await?;
     if fleet.cluster != settings.cluster.as_str() {
         return Err(format!("it is of the fleet {}, and not of {}: check `cluster`", fleet.cluster, settings.cluster));
@@ -81,7 +81,7 @@ pub(crate) fn reason(answer: &str) -> String {
 
 /// Waits until a stream is open, or cannot be opened. When nobody publishes it, that is said soon, and not only at the end.
 pub(crate) async fn opened(
-    settings: &Settings,
+    settings: &CheckedConfig,
     http: &reqwest::Client,
     mut opened: oneshot::Receiver<Result<Vec<Track>, Error>>,
 ) -> Result<Vec<Track>, Error> {
@@ -106,7 +106,7 @@ pub(crate) async fn opened(
 }
 
 /// As far as anybody knows.
-async fn is_published(settings: &Settings, http: &reqwest::Client) -> Option<bool> {
+async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Option<bool> {
     // Where there is no such fleet, nothing is known of its streams.
     if let Some(redis) = &settings.redis
         && let Ok(true) = redis.ask(redis::cmd("EXISTS").arg(settings.keys.nodes())).await
@@ -136,7 +136,7 @@ pub enum NoList {
 /// [`NoList`], also where no agent is configured.
 pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
     let trust = config.trust.clone();
-    let settings = Settings::try_from(config).map_err(NoList::Config)?;
+    let settings = CheckedConfig::try_from(config).map_err(NoList::Config)?;
     let _ = rustls::crypto::ring::default_provider().install_default();
     let http = http_client(&trust).map_err(|error| NoList::Away(with_causes(&error)))?;
     let names = listed(&settings, &http).await.map_err(NoList::Away)?;
@@ -144,7 +144,7 @@ pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
 }
 
 /// From the first agent that answers.
-async fn listed(settings: &Settings, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
+async fn listed(settings: &CheckedConfig, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
     let agents = in_own_order(settings);
     let asked = agents.iter().take(ASKED).zip(0..).map(|(agent, before)| {
         Box::pin(async move {
@@ -192,10 +192,10 @@ mod tests {
         url
     }
 
-    fn settings(stream: &str, cluster: &str, token: &str, agent: &str) -> Settings {
+    fn settings(stream: &str, cluster: &str, token: &str, agent: &str) -> CheckedConfig {
         let config = StreamConfig::new(stream, "w", "rtsp://127.0.0.1:1", cluster);
         let (agents, worker_token) = (vec![agent.to_owned()], Some(token.to_owned()));
-        Settings::try_from(StreamConfig { agents, worker_token, ..config }).expect("valid")
+        CheckedConfig::try_from(StreamConfig { agents, worker_token, ..config }).expect("valid")
     }
 
     #[tokio::test]
@@ -212,7 +212,7 @@ mod tests {
         assert_ne!(said("lab", "right", "http://127.0.0.1:1").await, "", "nobody listens there");
         let redis = Some("redis://127.0.0.1:1".to_owned());
         let config = StreamConfig { redis, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-        let no_redis = redis_of(&Settings::try_from(config).expect("valid")).await;
+        let no_redis = redis_of(&CheckedConfig::try_from(config).expect("valid")).await;
         assert!(no_redis.is_err_and(|why| why.contains("refused")));
     }
 
@@ -225,7 +225,7 @@ mod tests {
         let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
         let worker_token_file = Some(file.path().to_owned());
         let config = StreamConfig { agents: vec![here], worker_token_file, ..config };
-        let settings = Settings::try_from(config).expect("valid");
+        let settings = CheckedConfig::try_from(config).expect("valid");
         assert!(agent(&settings, &http, &settings.agents[0]).await.is_err());
         std::fs::write(file.path(), "right\nthe next one\n").expect("written");
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()));

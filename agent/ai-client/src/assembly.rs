@@ -15,7 +15,7 @@ use crate::ledger::{Entry, Ledger};
 use crate::leg::LegItem;
 use crate::pace::Pace;
 use crate::playback::{self, wall_now};
-use crate::resume::{Entry as Place, Known, Live, Need, Out, Splice};
+use crate::resume::{Entry as Entered, HandedOver, Live, Need, Out, Splice};
 use crate::wall::{self, WallClock};
 
 /// A frame of before this life can have a later time than its beginning: by another node's clock, and by the order of
@@ -411,7 +411,7 @@ impl Assembly {
         }
     }
 
-    fn note(&self, known: Known) -> Option<Entry> {
+    fn note(&self, known: HandedOver) -> Option<Entry> {
         self.ledger.as_ref().map(|ledger| ledger.note(known))
     }
 
@@ -432,7 +432,7 @@ impl Assembly {
     }
 
     /// Goes on after these frames, of an earlier life: a recording gives what came since, and live frames wait for it.
-    pub(crate) fn resume(&mut self, tail: Vec<Known>) {
+    pub(crate) fn resume(&mut self, tail: Vec<HandedOver>) {
         if let Some(splice) = &mut self.splice {
             self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
             splice.resume(tail);
@@ -447,7 +447,7 @@ impl Assembly {
         }
     }
 
-    pub(crate) fn begin(&mut self, place: Place) {
+    pub(crate) fn begin(&mut self, place: Entered) {
         if let Some(splice) = &mut self.splice {
             splice.begin(place);
         }

@@ -19,12 +19,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::frame::Track;
 use crate::journal::{Journal, JournalError, Page};
 use crate::ledger::Ledger;
 use crate::playback::wall_now;
-use crate::resume::Known;
+use crate::resume::HandedOver;
 
 /// At the start, before the journal has to do.
 const CLAIM_WITHIN: Duration = Duration::from_secs(3);
@@ -135,7 +135,7 @@ enum Claim {
 
 /// One worker's checkpoint of one stream.
 pub(crate) struct Store {
-    settings: Settings,
+    settings: CheckedConfig,
     rules: Checkpoints,
     key: String,
     holder: String,
@@ -156,9 +156,9 @@ pub(crate) struct Store {
 impl Store {
     /// Reads the checkpoint. It is claimed once the stream is open: a copy that never gets there takes it from nobody.
     pub(crate) async fn open(
-        settings: &Settings,
+        settings: &CheckedConfig,
         rules: Checkpoints,
-    ) -> Result<(Self, Start, Vec<Known>), CheckpointError> {
+    ) -> Result<(Self, Start, Vec<HandedOver>), CheckpointError> {
         let (journal, page) = match rules.journal.clone() {
             Some(folder) => {
                 let (journal, page) = in_journal(folder, settings).await?;
@@ -207,7 +207,7 @@ impl Store {
             (None, _) => Start::Live,
         };
         let frames = found.map(|checkpoint| checkpoint.frames).unwrap_or_default();
-        let known = |frame: CheckpointFrame| Known {
+        let known = |frame: CheckpointFrame| HandedOver {
             hash: frame.hash,
             time: frame.time,
             wall: Duration::from_micros(frame.wall_us),
@@ -326,8 +326,8 @@ impl Store {
         redis.run(call).await.map_err(RedisProblem::Away)
     }
 
-    fn checkpoint(&self, track: &Track, done: u64, frames: &[Known]) -> Checkpoint {
-        let frame = |known: &Known| CheckpointFrame {
+    fn checkpoint(&self, track: &Track, done: u64, frames: &[HandedOver]) -> Checkpoint {
+        let frame = |known: &HandedOver| CheckpointFrame {
             hash: known.hash,
             time: known.time,
             wall_us: u64::try_from(known.wall.as_micros()).unwrap_or(u64::MAX),
@@ -483,7 +483,7 @@ impl Store {
 }
 
 /// Elsewhere: a disk that hangs holds up no other stream.
-async fn in_journal(folder: PathBuf, settings: &Settings) -> Result<(Journal, Option<Page>), JournalError> {
+async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journal, Option<Page>), JournalError> {
     let (worker, stream, path) = (settings.worker.clone(), settings.stream.clone(), folder.clone());
     let opened = tokio::task::spawn_blocking(move || {
         let journal = Journal::open(&folder, &worker, &stream)?;

@@ -186,7 +186,7 @@ impl StreamConfig {
     /// # Errors
     /// [`crate::Error::Config`] with every fault at once.
     pub fn check(&self) -> Result<(), crate::Error> {
-        Settings::try_from(self.clone()).map(drop).map_err(crate::Error::Config)
+        CheckedConfig::try_from(self.clone()).map(drop).map_err(crate::Error::Config)
     }
 }
 
@@ -206,7 +206,7 @@ impl std::fmt::Debug for StreamConfig {
 
 /// A [`StreamConfig`] that was checked.
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct CheckedConfig {
     pub stream: StreamName,
     pub worker: WorkerId,
     /// Without path, user or password.
@@ -245,7 +245,7 @@ pub(crate) struct Settings {
     pub give_up_after: Option<Duration>,
 }
 
-impl Settings {
+impl CheckedConfig {
     /// For a new connection. A file that cannot be read just now is read the next time.
     pub fn login(&self) -> Option<Credentials> {
         let renewed = self.password_file.as_deref().and_then(|file| secret_in(file).ok());
@@ -260,7 +260,7 @@ impl Settings {
     }
 }
 
-impl TryFrom<StreamConfig> for Settings {
+impl TryFrom<StreamConfig> for CheckedConfig {
     /// Every fault, one a line.
     type Error = String;
 
@@ -434,23 +434,23 @@ mod tests {
             silence_timeout: Duration::ZERO,
             ..StreamConfig::new("", "a worker", "rtsp://live.example/cam1", "lab")
         };
-        let faults = Settings::try_from(bad).err().expect("refused");
+        let faults = CheckedConfig::try_from(bad).err().expect("refused");
         let tls = "redis_authority: an authority is for TLS";
         for part in ["stream name", "worker id", "no path", tls, "ftp://x", "buffer", "silence_timeout"] {
             assert!(faults.contains(part), "{part} is missing in:\n{faults}");
         }
         let no_url =
             StreamConfig { redis: Some("not a url".into()), ..StreamConfig::new("cam1", "w", "rtsp://h", "lab") };
-        assert!(Settings::try_from(no_url).is_err_and(|faults| faults.contains("redis: it is no Redis address")));
+        assert!(CheckedConfig::try_from(no_url).is_err_and(|faults| faults.contains("redis: it is no Redis address")));
         let endless =
             StreamConfig { buffer: usize::MAX, ..StreamConfig::new("cam1", "w", "rtsp://live.example", "lab") };
-        assert!(Settings::try_from(endless).is_err(), "no channel is so large");
+        assert!(CheckedConfig::try_from(endless).is_err(), "no channel is so large");
     }
 
     #[test]
     fn credentials_in_the_url_are_used_and_never_sent_in_it() {
         let config = StreamConfig::new("cam1", "w", "rtsp://ann:se%20cret@live.example:9554", "lab");
-        let settings = Settings::try_from(config).expect("accepted");
+        let settings = CheckedConfig::try_from(config).expect("accepted");
         assert_eq!(settings.base.as_str(), "rtsp://live.example:9554");
         let found = settings.credentials.expect("found");
         assert_eq!((found.user.as_str(), found.password.as_str()), ("ann", "se cret"));
@@ -462,10 +462,10 @@ mod tests {
         let write = |password: &str| std::fs::write(file.path(), password).expect("written");
         let config = StreamConfig::new("cam1", "w", "rtsp://ann:old@h", "lab");
         let config = StreamConfig { password_file: Some(file.path().to_owned()), ..config };
-        let fault = Settings::try_from(config.clone()).err().expect("there is none in it");
+        let fault = CheckedConfig::try_from(config.clone()).err().expect("there is none in it");
         assert!(fault.starts_with("password_file: "), "{fault}");
         write("first\n");
-        let settings = Settings::try_from(config).expect("accepted");
+        let settings = CheckedConfig::try_from(config).expect("accepted");
         let login = || settings.login().map(|login| (login.user, login.password)).expect("there is one");
         assert_eq!(login(), ("ann".to_owned(), "first".to_owned()));
         write("second");
@@ -483,7 +483,7 @@ mod tests {
             ("rtsp://ann:old@h", password("new"), ("ann", "new")),
         ] {
             let config = StreamConfig { credentials, ..StreamConfig::new("cam1", "w", url, "lab") };
-            let found = Settings::try_from(config).expect("accepted").credentials.expect("found");
+            let found = CheckedConfig::try_from(config).expect("accepted").credentials.expect("found");
             assert_eq!((found.user.as_str(), found.password.as_str()), expected, "{url}");
         }
     }

@@ -26,8 +26,8 @@ pub trait Entrance: std::fmt::Debug + Send + Sync {
 pub struct Pass {
     /// `host:port`.
     pub rtsp: String,
-    /// That is a door, which takes one connection: the server behind it has been reached.
-    pub is_door: bool,
+    /// That is a tunnel, which takes one connection: the server behind it has been reached.
+    pub is_tunnel: bool,
     pub login: Option<Credentials>,
     /// What stands in the URL behind worker and leg, such as a token; empty or not.
     pub query: String,

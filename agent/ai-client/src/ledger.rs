@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 
 use crate::config::LARGEST_BUFFER;
-use crate::resume::Known;
+use crate::resume::HandedOver;
 
 /// Frames that an application may still be busy with. At 25 fps 4096 are 164 s.
 const KEPT: usize = 4096;
@@ -31,7 +31,7 @@ pub(crate) struct Ledger {
 
 #[derive(Debug, Default)]
 struct Frames {
-    known: VecDeque<Known>,
+    known: VecDeque<HandedOver>,
     /// Frames noted in all: number of the newest.
     count: u64,
 }
@@ -54,7 +54,7 @@ impl Entry {
 
 impl Ledger {
     /// Frames of an earlier life, oldest first.
-    pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = Known>) {
+    pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = HandedOver>) {
         let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
         frames.known.extend(known);
         frames.count = frames.known.len() as u64;
@@ -62,7 +62,7 @@ impl Ledger {
     }
 
     /// The next frame handed over.
-    pub(crate) fn note(self: &Arc<Self>, known: Known) -> Entry {
+    pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> Entry {
         let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
         frames.known.push_back(known);
         frames.count += 1;
@@ -80,7 +80,7 @@ impl Ledger {
     }
 
     /// The frames up to that one, the last ones only; empty when it is too long ago.
-    pub(crate) fn up_to(&self, number: u64) -> Vec<Known> {
+    pub(crate) fn up_to(&self, number: u64) -> Vec<HandedOver> {
         let frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
         let newer = usize::try_from(frames.count.saturating_sub(number)).unwrap_or(usize::MAX);
         let end = frames.known.len().saturating_sub(newer);
@@ -94,8 +94,8 @@ mod tests {
 
     use super::*;
 
-    fn known(time: i64) -> Known {
-        Known { hash: time as u64, time, wall: Duration::ZERO }
+    fn known(time: i64) -> HandedOver {
+        HandedOver { hash: time as u64, time, wall: Duration::ZERO }
     }
 
     #[test]

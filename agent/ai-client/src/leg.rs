@@ -18,12 +18,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use url::Url;
 
-use crate::config::{Credentials, Settings};
-use crate::door;
+use crate::config::{CheckedConfig, Credentials};
 use crate::entrance::{Entrance, Pass};
 use crate::frame::{Codec, Track};
 use crate::leg_change::Target;
 use crate::tls::Tls;
+use crate::tunnel;
 
 /// How long closing waits for the answer to TEARDOWN.
 const TEARDOWN: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ pub(crate) enum LegError {
     #[error("the server refuses this user and password (401)")]
     WrongCredentials,
     #[error("{address}: {why}")]
-    Door { address: String, why: std::io::Error },
+    Tunnel { address: String, why: std::io::Error },
     #[error("RTSPS at {address}: {why}")]
     Tls { address: String, why: std::io::Error },
     /// Not a word comes from there, as behind a firewall.
@@ -140,7 +140,7 @@ impl Leg {
     /// Connects and begins to play. `wanted` are the stream's tracks, empty for its first leg; those of this leg are
     /// matched to them by media type and order, and given as this leg's server describes them. Not bounded in time: the caller drops it when it takes too long.
     pub(crate) async fn open(
-        settings: &Settings,
+        settings: &CheckedConfig,
         target: &Target,
         id: &LegId,
         wanted: &[Track],
@@ -162,7 +162,7 @@ impl Leg {
     }
 
     async fn play(
-        settings: &Settings,
+        settings: &CheckedConfig,
         target: &Target,
         id: &LegId,
         wanted: &[Track],
@@ -178,7 +178,7 @@ impl Leg {
             }
         };
         let base = match &settings.tls {
-            Some(tls) => through_door(tls, &base).await?,
+            Some(tls) => through_tunnel(tls, &base).await?,
             None => base,
         };
         let mut url = leg_url(&base, &settings.stream, &settings.worker, id);
@@ -212,7 +212,7 @@ impl Leg {
         };
         let mut described = Session::describe(url.clone(), options()).await;
         if described.as_ref().is_err_and(is_unreadable) {
-            described = Session::describe(through_plain_door(url).await?, options()).await;
+            described = Session::describe(through_plain_tunnel(url).await?, options()).await;
         }
         let mut session = described.map_err(refused)?;
         let offered = with_formats(session.streams().iter().map(track).collect(), session.sdp());
@@ -285,9 +285,9 @@ fn is_repeat(error: &retina::Error) -> bool {
 }
 
 /// Ends when a server that does not answer cannot even be connected to. One that has to fetch the stream takes long as well.
-async fn unreachable(settings: &Settings, target: &Target, pass: Option<&Pass>) -> LegError {
+async fn unreachable(settings: &CheckedConfig, target: &Target, pass: Option<&Pass>) -> LegError {
     let address = match (pass, target) {
-        (Some(Pass { is_door: true, .. }), _) => return std::future::pending().await,
+        (Some(Pass { is_tunnel: true, .. }), _) => return std::future::pending().await,
         (Some(Pass { rtsp, .. }), _) | (None, Target::Node { rtsp, .. }) => rtsp.clone(),
         (None, Target::StableUrl | Target::Apart) => address_of(&settings.base, settings.tls.is_some()),
     };
@@ -330,15 +330,15 @@ fn is_unreadable(error: &retina::Error) -> bool {
     error.status_code() == Some(200)
 }
 
-/// The same URL at a door, behind which descriptions are ASCII.
-async fn through_plain_door(mut url: Url) -> Result<Url, LegError> {
+/// The same URL at a tunnel, behind which descriptions are ASCII.
+async fn through_plain_tunnel(mut url: Url) -> Result<Url, LegError> {
     let (host, port) = (url.host_str().unwrap_or_default(), url.port().unwrap_or(RTSP_PORT));
-    let told = |why| LegError::Door { address: format!("{host}:{port}"), why };
+    let told = |why| LegError::Tunnel { address: format!("{host}:{port}"), why };
     let server = TcpStream::connect((host.trim_matches(['[', ']']), port)).await.map_err(told)?;
     let _ = server.set_nodelay(true);
-    let door = door::open(server).await.map_err(told)?;
-    let moved = url.set_ip_host(door.ip()).and_then(|()| url.set_port(Some(door.port())));
-    moved.map_err(|()| LegError::BadAddress(door.to_string()))?;
+    let tunnel = tunnel::open(server).await.map_err(told)?;
+    let moved = url.set_ip_host(tunnel.ip()).and_then(|()| url.set_port(Some(tunnel.port())));
+    moved.map_err(|()| LegError::BadAddress(tunnel.to_string()))?;
     Ok(url)
 }
 
@@ -352,11 +352,11 @@ async fn pass(entrance: &dyn Entrance, target: &Target) -> Result<Pass, LegError
 }
 
 /// The address under which retina reaches a server behind TLS.
-async fn through_door(tls: &Tls, base: &Url) -> Result<Url, LegError> {
+async fn through_tunnel(tls: &Tls, base: &Url) -> Result<Url, LegError> {
     let (host, port) = (base.host_str().unwrap_or_default(), base.port().unwrap_or(RTSPS_PORT));
     let told = |why| LegError::Tls { address: format!("{host}:{port}"), why };
-    let door = tls.door(host, port).await.map_err(told)?;
-    let url = format!("rtsp://{door}");
+    let tunnel = tls.tunnel(host, port).await.map_err(told)?;
+    let url = format!("rtsp://{tunnel}");
     Url::parse(&url).map_err(|_| LegError::BadAddress(url))
 }
 

@@ -27,7 +27,7 @@
 //!
 //! The module tree in reading order: [`config`] and [`frame`] are the outside; `session` is the one task that owns a
 //! stream; `leg_change` (pure) decides where it reads; `resume` (pure) joins recordings to it, which `playback` reads, in
-//! `fmp4`, and `replay` drives ([`segment`] is what agents know of their files); `following` reads from owners instead; `leg` is RTSP (through `tls` or a `door` where it must be, and by an `entrance` where there is one), `running` the legs that play; `assembly` the stitch with `wall` and `pace`, and `budget` what it may hold; `items` is the way to the application, of the [`newest`] where it asks for those, and `lag` says when it is slow, `outage` when nothing comes; `notices` (with
+//! `fmp4`, and `replay` drives ([`segment`] is what agents know of their files); `following` reads from owners instead; `leg` is RTSP (through `tls` or a `tunnel` where it must be, and by an `entrance` where there is one), `running` the legs that play; `assembly` the stitch with `wall` and `pace`, and `budget` what it may hold; `items` is the way to the application, of the [`newest`] where it asks for those, and `lag` says when it is slow, `outage` when nothing comes; `notices` (with
 //! `sse`), which all streams of a process are `sharing`, and `uplink` speak with the fleet, through `shared_redis` or agents;
 //! `vouching` knows whom orders may name, and `access` tries whether all of that works.
 
@@ -49,7 +49,6 @@ pub mod segment;
 mod access;
 mod assembly;
 mod budget;
-mod door;
 mod entrance;
 mod fmp4;
 mod following;
@@ -75,6 +74,7 @@ mod sharing;
 mod sse;
 mod stream;
 mod tls;
+mod tunnel;
 mod uplink;
 mod vouching;
 mod wall;
@@ -82,9 +82,6 @@ mod wall;
 pub use access::{NoList, published};
 pub use checkpoint::{CheckpointError, Checkpoints, Start};
 pub use config::{Credentials, StreamConfig, Trust, Via};
-/// For the load balancer; no part of what programs are promised.
-#[doc(hidden)]
-pub use door::open as open_door;
 #[doc(hidden)]
 pub use entrance::{Entrance, Pass};
 pub use following::{Follow, Owner};
@@ -97,6 +94,9 @@ pub use stream::{Error, ReplayStatus, Status, Stream};
 /// For the agent, which asks cameras behind `rtsps://`, and its own server where that speaks nothing else.
 #[doc(hidden)]
 pub use tls::Tls;
+/// For the load balancer; no part of what programs are promised.
+#[doc(hidden)]
+pub use tunnel::open as open_tunnel;
 
 /// A task of the stream that this one is of: what it logs names that, too.
 fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {

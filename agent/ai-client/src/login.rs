@@ -7,10 +7,10 @@ use base64::engine::general_purpose::STANDARD;
 use mtxfleet_wire::{LOGIN_HEADER, QUERY_HEADER};
 use reqwest::{RequestBuilder, Response};
 
-use crate::config::{Credentials, Settings};
+use crate::config::{CheckedConfig, Credentials};
 
 /// The login is shown once an agent has asked for it: the way to agents may be in clear where that to streams is not.
-pub(crate) async fn send(settings: &Settings, request: RequestBuilder) -> reqwest::Result<Response> {
+pub(crate) async fn send(settings: &CheckedConfig, request: RequestBuilder) -> reqwest::Result<Response> {
     let Some(token) = settings.token() else { return request.send().await };
     let request = request.bearer_auth(token);
     if let Some(without) = request.try_clone().filter(|_| !settings.shows_login.load(Relaxed)) {

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use url::Url;
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::sse::{self, SseError};
 
 /// How often the event log is read beside pub/sub.
@@ -50,7 +50,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(2);
 /// Who writes Redis may say anything, so what comes from there is told apart. `workers` are those whose streams listen. Runs until it is
 /// dropped or nobody receives any more.
 pub(crate) async fn run(
-    settings: Settings,
+    settings: CheckedConfig,
     http: reqwest::Client,
     workers: watch::Receiver<BTreeSet<WorkerId>>,
     from_redis: mpsc::Sender<FleetEvent>,
@@ -66,7 +66,7 @@ pub(crate) async fn run(
 }
 
 /// Redis, while no agent tells. Ends only when nobody receives.
-async fn stand_in(settings: &Settings, events: &mpsc::Sender<FleetEvent>, mut agent_tells: watch::Receiver<bool>) {
+async fn stand_in(settings: &CheckedConfig, events: &mpsc::Sender<FleetEvent>, mut agent_tells: watch::Receiver<bool>) {
     let Some(redis) = &settings.redis else { return std::future::pending().await };
     let head_start = if settings.agents.is_empty() { Duration::ZERO } else { HEAD_START };
     loop {
@@ -215,7 +215,7 @@ struct Agents {
 
 impl Agents {
     /// Ends only when nobody receives.
-    async fn follow(mut self, settings: &Settings) {
+    async fn follow(mut self, settings: &CheckedConfig) {
         let agents = in_own_order(settings);
         if agents.is_empty() {
             return std::future::pending().await;
@@ -283,7 +283,7 @@ impl Agents {
 }
 
 /// The agents, highest rendezvous score first: each stream of each worker has an order of its own, and so they spread.
-pub(crate) fn in_own_order(settings: &Settings) -> Vec<Url> {
+pub(crate) fn in_own_order(settings: &CheckedConfig) -> Vec<Url> {
     let mut agents = settings.agents.clone();
     let key = format!("{}/{}", settings.worker, settings.stream);
     let score = |agent: &Url| rendezvous_score(&key, agent.as_str(), 1.0);
@@ -306,7 +306,7 @@ mod tests {
         let first = |camera: u32| {
             let agents = ["a", "b", "c", "d"].map(|host| format!("http://{host}:8780")).to_vec();
             let config = StreamConfig::new(format!("cam{camera}"), "w", "rtsp://127.0.0.1", "lab");
-            let settings = Settings::try_from(StreamConfig { agents, ..config }).expect("valid");
+            let settings = CheckedConfig::try_from(StreamConfig { agents, ..config }).expect("valid");
             in_own_order(&settings).swap_remove(0)
         };
         assert_eq!((0..100).map(first).collect::<HashSet<Url>>().len(), 4);

@@ -15,15 +15,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::fmp4::Sample;
 use crate::packets;
 use crate::resume::alignment::Mark;
 use crate::resume::{Entry, Need, Recorded};
 use crate::spawn;
 use agents::{Agents, Answer, ReadError};
-use log::{Ask, Log, Trouble};
-use piece::{Cursor, Piece, Seen};
+use log::{Ask, Log, ReadFailure};
+use piece::{Cursor, Piece, PieceFrame};
 use samples::Samples;
 
 /// Between two requests while the recording is being written.
@@ -93,7 +93,7 @@ pub(crate) struct Wanted {
 }
 
 impl Reading {
-    pub(crate) fn start(settings: &Settings, http: reqwest::Client, wanted: Wanted, first: Need) -> Self {
+    pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client, wanted: Wanted, first: Need) -> Self {
         let (need, needs) = watch::channel(None);
         let (hurry, hurried) = watch::channel(false);
         let (to_session, events) = mpsc::channel(QUEUE);
@@ -205,11 +205,11 @@ impl Reader {
                     let busy_for = if let ReadError::Busy(_, pause) = &error { Some(*pause) } else { None };
                     held_up = busy_for.or(held_up);
                     let trouble_is = match &error {
-                        ReadError::Busy(..) => Trouble::Busy,
-                        ReadError::Slow(_) => Trouble::Slow,
-                        error if error.is_nothing() => Trouble::Gone,
-                        error if error.is_of_recording() => Trouble::Recording,
-                        _ => Trouble::Way,
+                        ReadError::Busy(..) => ReadFailure::Busy,
+                        ReadError::Slow(_) => ReadFailure::Slow,
+                        error if error.is_nothing() => ReadFailure::Gone,
+                        error if error.is_of_recording() => ReadFailure::Recording,
+                        _ => ReadFailure::Way,
                     };
                     if log.failed(&ask, trouble_is) {
                         return Ok((busy(), held_up.unwrap_or(RETRY)));
@@ -244,10 +244,10 @@ impl Reader {
     }
 
     /// The frames of a piece around a time.
-    async fn look(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<Seen>, ReadError> {
+    async fn look(&self, agent: usize, piece: &Piece, time: Duration) -> Result<Vec<PieceFrame>, ReadError> {
         if let Some(segment) = &piece.segment {
             let index = self.agents.index(agent, piece, segment, time).await?;
-            let seen = |frame: &crate::segment::Indexed| Seen {
+            let seen = |frame: &crate::segment::Indexed| PieceFrame {
                 mark: Mark { hash: frame.hash, time: frame.ticks },
                 keyframe: frame.keyframe,
                 wall: Duration::from_millis(frame.wall.0),
@@ -261,7 +261,7 @@ impl Reader {
             while let Some(sample) = samples.next() {
                 let unit = self.unit(&samples, sample);
                 let mark = Mark { hash: unit.hash, time: unit.ticks };
-                seen.push(Seen { mark, keyframe: unit.keyframe, wall: unit.wall, at: 0 });
+                seen.push(PieceFrame { mark, keyframe: unit.keyframe, wall: unit.wall, at: 0 });
             }
         }
         Ok(seen)

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use url::Url;
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
 use crate::notices::in_own_order;
 use crate::spawn;
@@ -55,7 +55,7 @@ impl Drop for Spread {
 }
 
 impl Spread {
-    pub(crate) fn start(settings: &Settings, http: reqwest::Client) -> Self {
+    pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client) -> Self {
         let (tell, places) = watch::channel(Arc::default());
         let (rest, mut resting) = watch::channel(false);
         let settings = settings.clone();
@@ -94,7 +94,7 @@ impl Spread {
     }
 }
 
-async fn look(http: &reqwest::Client, agent: Option<&Url>, settings: &Settings) -> Result<Places, String> {
+async fn look(http: &reqwest::Client, agent: Option<&Url>, settings: &CheckedConfig) -> Result<Places, String> {
     let agent = agent.ok_or("no agent is known")?;
     let fleet: FleetView = get(http, agent, "fleet").await?;
     let streams: Vec<StreamView> = get(http, agent, "streams").await?;
@@ -222,7 +222,7 @@ impl LegChanges {
     }
 
     /// Keeps the second leg away from the first one's node.
-    pub(crate) fn spread(&mut self, now: Duration, places: &Places, settings: &Settings) {
+    pub(crate) fn spread(&mut self, now: Duration, places: &Places, settings: &CheckedConfig) {
         let Some(first) = self.first.current().and_then(|leg| places.legs.get(leg)) else { return };
         let second = self.second.as_ref().and_then(LegChange::current).and_then(|leg| places.legs.get(leg));
         if second.is_some_and(|second| second != first) {
@@ -253,7 +253,7 @@ impl LegChanges {
 
 /// Nodes for the second leg, best first: those that have the stream before those that would have to fetch it, in an
 /// order of this worker's own.
-fn homes(places: &Places, but: &NodeId, settings: &Settings) -> VecDeque<Target> {
+fn homes(places: &Places, but: &NodeId, settings: &CheckedConfig) -> VecDeque<Target> {
     let mut nodes: Vec<_> = places.nodes.iter().filter(|(node, ..)| node != but).collect();
     let key = format!("{}/{}", settings.worker, settings.stream);
     let score = |node: &NodeId| rendezvous_score(&key, node.as_str(), 1.0);
@@ -278,13 +278,13 @@ mod tests {
         NodeId::new(name).expect("valid")
     }
 
-    fn settings() -> Settings {
+    fn settings() -> CheckedConfig {
         let config = StreamConfig {
             agents: vec!["http://127.0.0.1:1".into()],
             redundancy: 2,
             ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1", "lab")
         };
-        Settings::try_from(config).expect("valid")
+        CheckedConfig::try_from(config).expect("valid")
     }
 
     const NOW: Duration = Duration::from_secs(1);
@@ -355,7 +355,7 @@ mod tests {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let agent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = Url::parse(&format!("http://{}", agent.local_addr().expect("bound"))).expect("valid");
-        let spread = Spread::start(&Settings { agents: vec![url], ..settings() }, reqwest::Client::new());
+        let spread = Spread::start(&CheckedConfig { agents: vec![url], ..settings() }, reqwest::Client::new());
         spread.rest(true);
         drop(agent.accept().await.expect("asked"));
         let again = tokio::time::timeout(3 * LOOK_EVERY, agent.accept()).await;

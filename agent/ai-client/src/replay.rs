@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::ReplayStatus;
 use crate::assembly::Assembly;
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::playback::{Event, Reading, Wanted};
 use crate::race::Race;
 
@@ -30,7 +30,7 @@ const REMEMBERED: Duration = Duration::from_secs(600);
 const LONGEST_BUSY: Duration = Duration::from_secs(120);
 
 pub(crate) struct Replay {
-    settings: Settings,
+    settings: CheckedConfig,
     http: reqwest::Client,
     reading: Option<Reading>,
     /// When reading began, and how far behind the camera it was then.
@@ -58,7 +58,7 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    pub(crate) fn new(settings: &Settings, http: reqwest::Client) -> Self {
+    pub(crate) fn new(settings: &CheckedConfig, http: reqwest::Client) -> Self {
         Self {
             settings: settings.clone(),
             http,

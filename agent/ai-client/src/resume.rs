@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
-pub(crate) use frames::{Entry, Known, Live, Need, Out, Recorded};
+pub(crate) use frames::{Entry, HandedOver, Live, Need, Out, Recorded};
 use take::Take;
 
 /// Frames remembered to find a place by.
@@ -57,7 +57,7 @@ impl<T> Held<T> {
 /// A recorded frame with its time, not handed over yet.
 #[derive(Debug)]
 struct Located<T> {
-    known: Known,
+    known: HandedOver,
     /// Frames are missing before it.
     missing: bool,
     /// By the recording node's clock.
@@ -102,7 +102,7 @@ pub(crate) struct Splice<T> {
     clock_rate: f64,
     /// [`ROUNDING`] in ticks.
     rounding: i64,
-    tail: VecDeque<Known>,
+    tail: VecDeque<HandedOver>,
     /// Contents of the pictures handed over, oldest first.
     pictures: VecDeque<u64>,
     /// What to add to live frames' times.
@@ -161,7 +161,7 @@ impl<T> Splice<T> {
     }
 
     /// Goes on after frames that were handed over in an earlier life, oldest first.
-    pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = Known>) {
+    pub(crate) fn resume(&mut self, tail: impl IntoIterator<Item = HandedOver>) {
         tail.into_iter().for_each(|known| self.remember(known));
         self.begin_filling(|number| {
             // Until somebody was asked: what it missed is more than what comes meanwhile.
@@ -318,7 +318,7 @@ impl<T> Splice<T> {
         }
     }
 
-    fn remember(&mut self, known: Known) {
+    fn remember(&mut self, known: HandedOver) {
         self.tail.push_back(known);
         if self.tail.len() > TAIL {
             self.tail.pop_front();
@@ -331,7 +331,7 @@ impl<T> Splice<T> {
 
     fn give_live(&mut self, live: Live<T>) {
         let time = live.time + self.shift;
-        let known = Known { hash: live.hash, time, wall: live.wall };
+        let known = HandedOver { hash: live.hash, time, wall: live.wall };
         self.remember(known);
         self.out.push_back(Out::Live { known, frame: live.frame });
     }

@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use crate::assembly::Assembly;
 use crate::checkpoint::CheckpointError;
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::following::Follow;
 use crate::frame::{Item, Track};
 use crate::lag::{self, Lag};
@@ -23,7 +23,7 @@ use crate::outage::Outage;
 use crate::playback;
 use crate::redundancy::{LegChanges, Places, Spread};
 use crate::replay::Replay;
-use crate::resume::Known;
+use crate::resume::HandedOver;
 use crate::running::{Running, next_item};
 use crate::{Error, Status};
 
@@ -60,7 +60,7 @@ pub(crate) struct Resuming {
     /// Where frames are noted.
     pub ledger: Arc<Ledger>,
     /// The last frames that an earlier life finished with; none for the first one.
-    pub tail: Vec<Known>,
+    pub tail: Vec<HandedOver>,
     /// Told when another copy of the worker has taken over.
     pub superseded: oneshot::Receiver<CheckpointError>,
 }
@@ -68,7 +68,7 @@ pub(crate) struct Resuming {
 type Opened = (LegId, Result<(Leg, Vec<Track>), LegError>);
 
 pub(crate) struct Session {
-    settings: Settings,
+    settings: CheckedConfig,
     started: Instant,
     leg_changes: LegChanges,
     /// From the first leg on.
@@ -120,7 +120,12 @@ enum Step {
 }
 
 impl Session {
-    pub(crate) fn new(settings: Settings, http: reqwest::Client, outlets: Outlets, resuming: Option<Resuming>) -> Self {
+    pub(crate) fn new(
+        settings: CheckedConfig,
+        http: reqwest::Client,
+        outlets: Outlets,
+        resuming: Option<Resuming>,
+    ) -> Self {
         let limits =
             Limits { via: settings.via, leg_timeout: settings.leg_timeout, cover_timeout: settings.cover_timeout };
         let Outlets { to_app, reports, status, lag, ready } = outlets;

@@ -119,7 +119,7 @@ pub(crate) mod tests {
     use mtxfleet_tests::notes;
 
     use crate::StreamConfig;
-    use crate::config::Settings;
+    use crate::config::CheckedConfig;
 
     /// `None`, said loudly, when there is no redis-server on this machine.
     pub(crate) async fn a_redis(what: &str) -> Option<(Redis, tempfile::TempDir)> {
@@ -132,12 +132,12 @@ pub(crate) mod tests {
         Some((redis.expect("it starts"), folder))
     }
 
-    pub(crate) fn settings(stream: &str, redis: &Redis) -> Settings {
+    pub(crate) fn settings(stream: &str, redis: &Redis) -> CheckedConfig {
         let config = StreamConfig::new(stream, "w", "rtsp://127.0.0.1:1", "lab");
-        Settings::try_from(StreamConfig { redis: Some(redis.url()), ..config }).expect("valid")
+        CheckedConfig::try_from(StreamConfig { redis: Some(redis.url()), ..config }).expect("valid")
     }
 
-    async fn ask(settings: &Settings) -> Result<bool, String> {
+    async fn ask(settings: &CheckedConfig) -> Result<bool, String> {
         let redis = settings.redis.as_ref().expect("configured");
         redis.ask(redis::cmd("EXISTS").arg(settings.keys.nodes())).await
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mtxfleet_wire::{DrainNotice, EventKind, FleetEvent, LegNotice, MoveOrder, StreamName, WorkerId, WorkerRecord};
 use tokio::sync::{mpsc, watch};
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::leg_change::State;
 use crate::notices;
 use crate::uplink::{Figures, tell_records};
@@ -20,7 +20,7 @@ const QUEUE: usize = 64;
 /// A connection that no stream needs ends within this.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// By [`Settings::speaks_by`].
+/// By [`CheckedConfig::speaks_by`].
 static FEEDS: Mutex<Vec<(u64, Weak<Feed>)>> = Mutex::new(Vec::new());
 
 /// Lives as long as the task that follows the fleet.
@@ -42,7 +42,12 @@ struct Listener {
 }
 
 /// Tells a stream of its fleet, and the fleet of the stream, until nobody receives any more.
-pub(crate) async fn run(settings: Settings, http: reqwest::Client, figures: Figures, events: mpsc::Sender<FleetEvent>) {
+pub(crate) async fn run(
+    settings: CheckedConfig,
+    http: reqwest::Client,
+    figures: Figures,
+    events: mpsc::Sender<FleetEvent>,
+) {
     loop {
         let mut heard = join(&settings, &http, &figures);
         loop {
@@ -59,7 +64,7 @@ pub(crate) async fn run(settings: Settings, http: reqwest::Client, figures: Figu
     }
 }
 
-fn join(settings: &Settings, http: &reqwest::Client, figures: &Figures) -> mpsc::Receiver<FleetEvent> {
+fn join(settings: &CheckedConfig, http: &reqwest::Client, figures: &Figures) -> mpsc::Receiver<FleetEvent> {
     let (events, heard) = mpsc::channel(QUEUE);
     let (worker, stream) = (settings.worker.clone(), settings.stream.clone());
     let listener = Listener { worker, stream, figures: figures.clone(), events };
@@ -79,7 +84,7 @@ fn join(settings: &Settings, http: &reqwest::Client, figures: &Figures) -> mpsc:
     heard
 }
 
-async fn follow(feed: Arc<Feed>, settings: Settings, http: reqwest::Client) {
+async fn follow(feed: Arc<Feed>, settings: CheckedConfig, http: reqwest::Client) {
     let (from_redis, mut by_redis) = mpsc::channel(QUEUE);
     let (from_agents, mut by_agent) = mpsc::channel(QUEUE);
     let mut vouching = Vouching::new(&settings, &http);
@@ -273,7 +278,7 @@ mod tests {
         for name in &names {
             let config =
                 StreamConfig { agents: vec![url.clone()], ..StreamConfig::new(name, "w", "rtsp://127.0.0.1", "lab") };
-            let settings = Settings::try_from(config).expect("valid");
+            let settings = CheckedConfig::try_from(config).expect("valid");
             key = settings.speaks_by;
             let (events, heard) = mpsc::channel(4);
             tokio::spawn(run(settings, http.clone(), figures(), events));
@@ -326,7 +331,7 @@ mod tests {
             let agents = vec![url.clone()];
             let config = StreamConfig { agents, ..StreamConfig::new("cam1", worker, "rtsp://127.0.0.1", "lab") };
             let (events, heard) = mpsc::channel(4);
-            tokio::spawn(run(Settings::try_from(config).expect("valid"), http.clone(), figures(), events));
+            tokio::spawn(run(CheckedConfig::try_from(config).expect("valid"), http.clone(), figures(), events));
             heard
         };
         let within = Duration::from_secs(20);
@@ -364,7 +369,7 @@ mod tests {
         // The first is not there.
         let agents = vec!["http://127.0.0.1:1".to_owned(), url];
         let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1", "lab") };
-        let settings = Settings::try_from(config).expect("valid");
+        let settings = CheckedConfig::try_from(config).expect("valid");
         let both = async { [told.recv().await.expect("told"), told.recv().await.expect("told")].concat() };
         let streams = tokio::select! {
             () = tell_records(settings, reqwest::Client::new(), || feed.records()) => unreachable!("it never ends"),

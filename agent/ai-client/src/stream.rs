@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
 use crate::checkpoint::{CheckpointError, Start, Store};
-use crate::config::{Settings, StreamConfig, Trust};
+use crate::config::{CheckedConfig, StreamConfig, Trust};
 use crate::frame::{Item, Track};
 use crate::items::{Items, Shelf};
 use crate::lag::Lag;
@@ -137,7 +137,7 @@ impl Stream {
 
     async fn connect(config: StreamConfig) -> Result<Self, Error> {
         let (rules, trust) = (config.checkpoints.clone(), config.trust.clone());
-        let mut settings = Settings::try_from(config).map_err(Error::Config)?;
+        let mut settings = CheckedConfig::try_from(config).map_err(Error::Config)?;
         if let Some(follow) = &mut settings.follow {
             let known = follow.owner.wait_for(Option::is_some);
             if !matches!(tokio::time::timeout(settings.open_timeout, known).await, Ok(Ok(_))) {

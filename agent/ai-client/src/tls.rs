@@ -1,4 +1,4 @@
-//! RTSP over TLS (`rtsps://`). retina speaks TCP only, so a leg reads through a [`door`].
+//! RTSP over TLS (`rtsps://`). retina speaks TCP only, so a leg reads through a [`tunnel`].
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::door;
+use crate::tunnel;
 
 /// A server that speaks RTSP without TLS may wait for the rest of what it takes for a request, for ever.
 const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -88,14 +88,14 @@ impl Tls {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
-    /// Connects to a server and opens a door to it: a port of this machine that takes one connection.
+    /// Connects to a server and opens a tunnel to it: a port of this machine that takes one connection.
     ///
     /// # Errors
     /// When it cannot be reached, or is not trusted.
-    pub async fn door(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
+    pub async fn tunnel(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
         let server = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         server.set_nodelay(true)?;
-        door::open(self.wrap(server).await?).await
+        tunnel::open(self.wrap(server).await?).await
     }
 
     /// # Errors

@@ -7,7 +7,7 @@ use mtxfleet_wire::{StreamName, ToldRecords, UnixMillis, WorkerId, WorkerRecord,
 use tokio::sync::{mpsc, watch};
 use url::Url;
 
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::metrics::backlog;
 use crate::notices::in_own_order;
 use crate::{Lag, Status};
@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_millis(300);
 const LONGEST_RETRY: Duration = Duration::from_secs(3);
 
 /// Of one stream. Runs until the reports' sender is gone and what was queued has been sent once.
-pub(crate) async fn run(settings: Settings, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
+pub(crate) async fn run(settings: CheckedConfig, http: reqwest::Client, mut reports: mpsc::Receiver<WorkerReport>) {
     let mut uplink = Uplink::new(settings, http);
     let mut queue: VecDeque<WorkerReport> = VecDeque::new();
     let mut wait = RETRY;
@@ -67,7 +67,11 @@ pub(crate) async fn run(settings: Settings, http: reqwest::Client, mut reports: 
 }
 
 /// Of all streams of a process, until it is dropped.
-pub(crate) async fn tell_records(settings: Settings, http: reqwest::Client, records: impl Fn() -> Vec<WorkerRecord>) {
+pub(crate) async fn tell_records(
+    settings: CheckedConfig,
+    http: reqwest::Client,
+    records: impl Fn() -> Vec<WorkerRecord>,
+) {
     let mut uplink = Uplink::new(settings, http);
     let mut due = tokio::time::interval(RECORD_EVERY);
     due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -107,14 +111,14 @@ impl Figures {
 }
 
 struct Uplink {
-    settings: Settings,
+    settings: CheckedConfig,
     http: reqwest::Client,
     /// The one that answered last comes first.
     agents: VecDeque<Url>,
 }
 
 impl Uplink {
-    fn new(settings: Settings, http: reqwest::Client) -> Self {
+    fn new(settings: CheckedConfig, http: reqwest::Client) -> Self {
         let agents = in_own_order(&settings).into();
         Self { settings, http, agents }
     }

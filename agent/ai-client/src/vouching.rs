@@ -10,7 +10,7 @@ use mtxfleet_wire::{FleetView, LegNotice, MemberView};
 use tokio::time::Instant;
 use url::Url;
 
-use crate::config::{Settings, Via};
+use crate::config::{CheckedConfig, Via};
 use crate::notices::in_own_order;
 use crate::redundancy::get;
 
@@ -41,7 +41,7 @@ pub(crate) struct Vouching {
 }
 
 impl Vouching {
-    pub(crate) fn new(settings: &Settings, http: &reqwest::Client) -> Self {
+    pub(crate) fn new(settings: &CheckedConfig, http: &reqwest::Client) -> Self {
         if let Some(lack) = lack(settings) {
             tracing::warn!("{lack}");
         }
@@ -99,7 +99,7 @@ impl Vouching {
 }
 
 /// What this worker is not told without `agents`.
-fn lack(settings: &Settings) -> Option<&'static str> {
+fn lack(settings: &CheckedConfig) -> Option<&'static str> {
     match &settings.redis {
         _ if !settings.agents.is_empty() || settings.follow.is_some() => None,
         None => Some(
@@ -150,7 +150,7 @@ mod tests {
 
     fn vouching(agents: Vec<String>) -> Vouching {
         let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-        Vouching::new(&Settings::try_from(config).expect("valid"), &reqwest::Client::new())
+        Vouching::new(&CheckedConfig::try_from(config).expect("valid"), &reqwest::Client::new())
     }
 
     fn order(to: &[&str]) -> [LegNotice; 1] {
@@ -195,7 +195,7 @@ mod tests {
         let lacks = |redis: Option<&str>, agents: &[&str]| {
             let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
             let (redis, agents) = (redis.map(str::to_owned), agents.iter().map(|&agent| agent.to_owned()).collect());
-            lack(&Settings::try_from(StreamConfig { redis, agents, ..config }).expect("valid"))
+            lack(&CheckedConfig::try_from(StreamConfig { redis, agents, ..config }).expect("valid"))
         };
         assert!(lacks(None, &[]).is_some_and(|lack| lack.contains("nobody tells this worker of drains")));
         assert!(lacks(Some("redis://127.0.0.1:1"), &[]).is_some_and(|lack| lack.contains("vouches")));

@@ -24,17 +24,17 @@ use serde::Deserialize;
 use tokio::sync::OnceCell;
 
 use crate::endpoints::Resolved;
+use crate::errors;
 use crate::hooks::Hooks;
 use crate::machine::Machine;
 use crate::metadata::{Metadata, MetadataError};
-use crate::trouble;
 
 /// New credentials are there at least so long before the old ones end
 /// ([AWS](https://docs.aws.amazon.com/AWSEC2/latest/UserGuide/instance-metadata-security-credentials.html)).
 const RENEWED_BEFORE: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct AwsSettings {
     pub endpoints: Resolved,
     pub cluster: ClusterName,
     /// Of this node: its own group is its role's.
@@ -51,7 +51,7 @@ pub struct Aws(pub(crate) Arc<Inner>);
 
 #[derive(Debug)]
 pub(crate) struct Inner {
-    settings: Settings,
+    settings: AwsSettings,
     metadata: Metadata,
     http: SharedHttpClient,
     kept: Mutex<Option<Kept>>,
@@ -85,7 +85,7 @@ struct Given {
 
 impl Aws {
     #[must_use]
-    pub fn new(settings: Settings, metadata: Metadata) -> Self {
+    pub fn new(settings: AwsSettings, metadata: Metadata) -> Self {
         let http =
             aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
         Self(Arc::new(Inner {
@@ -102,7 +102,7 @@ impl Aws {
     }
 
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &AwsSettings {
         &self.0.settings
     }
 
@@ -137,10 +137,10 @@ impl Aws {
     where
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        if trouble::is_stale(&error) {
+        if errors::is_stale(&error) {
             *self.kept() = None;
         }
-        trouble::read(action, &error)
+        errors::read(action, &error)
     }
 
     /// They were refused before their time: the next call asks for those that are there by then.

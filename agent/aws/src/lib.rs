@@ -20,6 +20,7 @@
 
 pub mod aws;
 pub mod endpoints;
+pub mod errors;
 pub mod groups;
 pub mod hooks;
 pub mod logs;
@@ -31,12 +32,11 @@ mod services;
 mod signing;
 pub mod storage;
 pub mod targets;
-pub mod trouble;
 
-pub use aws::{Aws, Settings};
+pub use aws::{Aws, AwsSettings};
 pub use endpoints::Endpoints;
 pub use machine::Machine;
 pub use metadata::{Metadata, MetadataError};
 pub use outlook::{Heard, Outlook};
 pub use storage::{Keys, Storage, StorageError};
-pub use targets::{Place, TargetGroup};
+pub use targets::{Registration, TargetGroup};

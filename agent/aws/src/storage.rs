@@ -41,7 +41,7 @@ pub enum Keys {
 #[derive(Debug, Clone)]
 pub struct Storage {
     /// Where its bucket may be, the likelier first.
-    places: Arc<[Place]>,
+    places: Arc<[Location]>,
     /// The one that has listed something, or would have.
     found: Arc<OnceLock<usize>>,
     region: String,
@@ -57,7 +57,7 @@ pub struct Storage {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct Location {
     /// Without a slash at its end.
     bucket: String,
     /// What all keys begin with: empty, or with a slash at its end.
@@ -116,7 +116,7 @@ impl StorageError {
     }
 }
 
-impl Place {
+impl Location {
     fn all(url: &Url) -> Vec<Self> {
         let (mut root, path) = (url.clone(), url.path().trim_matches('/'));
         let mut place = |bucket: &str, folder: &str| {
@@ -142,7 +142,7 @@ impl Storage {
         let client = || reqwest::Client::builder().connect_timeout(STALL);
         // A read time-out counts from the begin of a request, while its body is sent, too.
         let (http, puts) = (client().read_timeout(STALL).build(), client().build());
-        let (places, found, wants_sums) = (Place::all(url).into(), Arc::default(), Arc::default());
+        let (places, found, wants_sums) = (Location::all(url).into(), Arc::default(), Arc::default());
         let (http, puts, part) = (http.unwrap_or_default(), puts.unwrap_or_default(), put::PART);
         Ok(Self { places, found, region, keys, http, puts, wants_sums, part, wall })
     }
@@ -181,7 +181,7 @@ impl Storage {
         Err(refused.unwrap_or_else(|| StorageError::Unsigned("there is no place".to_owned())))
     }
 
-    async fn list_at(&self, place: &Place, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
+    async fn list_at(&self, place: &Location, folder: &str, after: &str) -> Result<Vec<Object>, StorageError> {
         const LIST: &str = "s3:ListBucket";
         let mut url: Url = place.bucket.parse().map_err(|_| StorageError::Unsigned(place.bucket.clone()))?;
         let (prefix, after) = (format!("{}{folder}/", place.prefix), format!("{}{after}", place.prefix));
@@ -196,7 +196,7 @@ impl Storage {
 
     /// Names of streams and recordings hold nothing that a URL would need escaped.
     fn url_of(&self, key: &str) -> String {
-        let Place { bucket, prefix } = &self.places[self.found.get().copied().unwrap_or_default()];
+        let Location { bucket, prefix } = &self.places[self.found.get().copied().unwrap_or_default()];
         format!("{bucket}/{prefix}{key}")
     }
 

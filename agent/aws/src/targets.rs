@@ -19,7 +19,7 @@ pub struct TargetGroup {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Registration {
     /// Newcomers may be sent here, now or once it is found healthy.
     Registered,
     /// It was taken out; whoever is connected may stay for a while.
@@ -55,23 +55,23 @@ impl Aws {
 
     /// # Errors
     /// [`CloudError`].
-    pub async fn place(&self, group: &TargetGroup) -> Result<Place, CloudError> {
+    pub async fn place(&self, group: &TargetGroup) -> Result<Registration, CloudError> {
         let call = self.elb().await?.describe_target_health().target_group_arn(&group.arn).targets(self.target(group));
         let answer = match call.send().await {
             Ok(answer) => answer,
             Err(error) => match self.failed("elasticloadbalancing:DescribeTargetHealth", error) {
-                CloudError::Failed(why) if why.contains("InvalidTarget") => return Ok(Place::Absent),
+                CloudError::Failed(why) if why.contains("InvalidTarget") => return Ok(Registration::Absent),
                 error => return Err(error),
             },
         };
         let health = answer.target_health_descriptions().first().and_then(|target| target.target_health());
         let reason = health.and_then(|health| health.reason());
         Ok(match health.and_then(|health| health.state()) {
-            Some(Health::Draining | Health::UnhealthyDraining) => Place::Draining,
-            None => Place::Absent,
+            Some(Health::Draining | Health::UnhealthyDraining) => Registration::Draining,
+            None => Registration::Absent,
             // `unused` is also one that is there while no balancer uses its group.
-            Some(Health::Unused) if reason == Some(&TargetHealthReasonEnum::NotRegistered) => Place::Absent,
-            Some(_) => Place::Registered,
+            Some(Health::Unused) if reason == Some(&TargetHealthReasonEnum::NotRegistered) => Registration::Absent,
+            Some(_) => Registration::Registered,
         })
     }
 

@@ -19,7 +19,7 @@ use crate::following::Following;
 use crate::live::{self, Server};
 use crate::opener::Opener;
 use crate::program::{Program, Running};
-use crate::rtsp::process::{Process, Settings};
+use crate::rtsp::process::{Process, RtspSettings};
 use crate::settings::{Frontends, TRUSTED, description, trusted};
 
 /// A launched node is in HAProxy after this and two checks of its agent at most.
@@ -66,7 +66,7 @@ pub enum Error {
 
 /// What outlasts this program.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Known {
+pub struct SavedFleet {
     pub fleet: Fleet,
     following: Following,
 }
@@ -79,7 +79,7 @@ pub struct Balancer {
     opener: Option<Opener>,
     program: Program,
     rtsp: Process,
-    known: Known,
+    known: SavedFleet,
     /// HAProxy does ([`Running::hashes_ids`]).
     hashes_ids: bool,
     /// What HAProxy has, or had when it ran last.
@@ -109,16 +109,16 @@ impl Balancer {
         let dir = dir.canonicalize().map_err(failed)?;
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
         let certificate = certificate_of(&frontends).map_err(Error::Certificate)?;
-        let mut known: Known = serde_json::from_str(&read("known.json")).unwrap_or_default();
+        let mut known: SavedFleet = serde_json::from_str(&read("known.json")).unwrap_or_default();
         known.fleet = known.fleet.after_start(agents.len());
-        let of_rtsp = Settings {
+        let of_rtsp = RtspSettings {
             worker_token_file,
             binds: frontends.rtsp().filter(|_| !frontends.rtsp_by_haproxy).collect(),
             certificate: frontends.tls.as_ref().map(|tls| tls.certificate.clone()),
             send_proxy: frontends.send_proxy,
             max_connections: frontends.max_connections,
             metrics,
-            ..Settings::new(&frontends.name, &agents, token.clone()).map_err(failed)?
+            ..RtspSettings::new(&frontends.name, &agents, token.clone()).map_err(failed)?
         };
         let program = Program::new(&haproxy, &dir);
         Ok(Self {

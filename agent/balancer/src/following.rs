@@ -26,21 +26,21 @@ use crate::live::{Server, Start};
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Backend and server.
-pub type Place = (String, String);
+pub type Slot = (String, String);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Following {
     /// Servers that are closed since the fleet wanted it. Others that are closed an operator closed.
-    closed: BTreeSet<Place>,
+    closed: BTreeSet<Slot>,
     /// Since when HAProxy differs from the fleet.
     #[serde(skip)]
-    differs: BTreeMap<Place, Mono>,
+    differs: BTreeMap<Slot, Mono>,
 }
 
 impl Following {
     /// Commands for HAProxy's runtime API, in order.
     pub fn step(&mut self, now: Mono, fleet: &Fleet, wanted: &[LiveServer], live: &[Server]) -> Vec<String> {
-        let live: BTreeMap<Place, &Server> = live.iter().map(|server| (place(server), server)).collect();
+        let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (place(server), server)).collect();
         let wanted = with_nodes(wanted, fleet);
         self.closed.retain(|place| wanted.contains_key(place) || live.contains_key(place));
         self.differs.retain(|place, _| live.contains_key(place));
@@ -66,7 +66,7 @@ impl Following {
 
     /// For the file with the state that servers start in.
     pub fn starts<'a>(&self, fleet: &'a Fleet, wanted: &'a [LiveServer], live: &'a [Server]) -> Vec<Start<'a>> {
-        let live: BTreeMap<Place, &Server> = live.iter().map(|server| (place(server), server)).collect();
+        let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (place(server), server)).collect();
         let start = |(place, (server, node))| Start {
             server,
             node,
@@ -76,13 +76,13 @@ impl Following {
         with_nodes(wanted, fleet).into_iter().map(start).collect()
     }
 
-    fn add(&mut self, place: &Place, server: &LiveServer) -> [String; 3] {
+    fn add(&mut self, place: &Slot, server: &LiveServer) -> [String; 3] {
         self.closed.insert(place.clone());
         let [health, agent] = with_checks(place);
         [server.add.clone(), health, agent]
     }
 
-    fn adjust(&mut self, now: Mono, place: &Place, node: &Node, live: &Server, is_fresh: bool) -> Vec<String> {
+    fn adjust(&mut self, now: Mono, place: &Slot, node: &Node, live: &Server, is_fresh: bool) -> Vec<String> {
         match (live.is_closed(), node.is_in_service()) {
             (_, false) => _ = self.closed.insert(place.clone()),
             (false, true) => _ = self.closed.remove(place),
@@ -107,28 +107,28 @@ impl Following {
     }
 }
 
-fn place(server: &Server) -> Place {
+fn place(server: &Server) -> Slot {
     (server.backend.clone(), server.name.clone())
 }
 
-fn with_nodes<'a>(wanted: &'a [LiveServer], fleet: &'a Fleet) -> BTreeMap<Place, (&'a LiveServer, &'a Node)> {
+fn with_nodes<'a>(wanted: &'a [LiveServer], fleet: &'a Fleet) -> BTreeMap<Slot, (&'a LiveServer, &'a Node)> {
     let node = |server: &LiveServer| fleet.nodes.get(&node_of(&server.name)?);
     let with_node =
         |server: &'a LiveServer| Some(((server.backend.to_owned(), server.name.clone()), (server, node(server)?)));
     wanted.iter().filter_map(with_node).collect()
 }
 
-fn with_checks((backend, name): &Place) -> [String; 2] {
+fn with_checks((backend, name): &Slot) -> [String; 2] {
     [format!("enable health {backend}/{name}"), format!("enable agent {backend}/{name}")]
 }
 
 /// An agent's word could open it again, so its checks end first.
-fn end((backend, name): &Place) -> [String; 3] {
+fn end((backend, name): &Slot) -> [String; 3] {
     ["disable agent ?", "disable health ?", "set server ? state maint"]
         .map(|command| command.replace('?', &format!("{backend}/{name}")))
 }
 
-fn readdress((backend, name): &Place, server: &LiveServer) -> [String; 2] {
+fn readdress((backend, name): &Slot, server: &LiveServer) -> [String; 2] {
     let (address, agent) = (server.address, server.agent);
     [
         format!("set server {backend}/{name} agent-addr {} port {}", agent.ip(), agent.port()),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mtxfleet_leader::cloud::InstanceState;
-use mtxfleet_local_cloud::{self as local_cloud, Faults, Settings};
+use mtxfleet_local_cloud::{self as local_cloud, Faults, LocalCloudSettings};
 use mtxfleet_wire::{InstanceId, Mono};
 
 use super::*;
@@ -98,7 +98,7 @@ place = "four"
 "#,
         dir = dir.display()
     );
-    let settings = Settings::parse(&text, Path::new("cloud.toml")).expect("valid");
+    let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
     let task = tokio::spawn(local_cloud::run(settings, std::future::pending()));
     let url = format!("http://{address}");
     let mut asker = Asker::new(&CloudDriver::Local { url: url.parse().expect("a URL") });

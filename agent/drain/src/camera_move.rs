@@ -21,7 +21,7 @@ use crate::action::Action;
 use crate::drain::{Drain, Order};
 use crate::observation::{IngestionSide, Observation};
 use crate::phase_3_camera_migration as phase_3;
-use crate::settings::Settings;
+use crate::settings::DrainSettings;
 use crate::transition;
 
 /// Some cameras of a node on their way to others.
@@ -37,7 +37,7 @@ pub struct CameraMove {
 
 impl CameraMove {
     #[must_use]
-    pub fn begin(id: DrainId, node: NodeId, settings: Settings, now: Mono, wall: UnixMillis) -> Self {
+    pub fn begin(id: DrainId, node: NodeId, settings: DrainSettings, now: Mono, wall: UnixMillis) -> Self {
         let reason = "cameras are placed elsewhere".to_owned();
         let (forced, keep, by_hand, ordered_by, plan) = Default::default();
         let order = Order { drain: id, node, reason, forced, keep, by_hand, ordered_by, plan };

@@ -15,7 +15,7 @@ use crate::cameras::CameraProgress;
 use crate::leg::LegProgress;
 use crate::observation::Observation;
 use crate::phase_3_worker_migration::forget_disconnected;
-use crate::settings::Settings;
+use crate::settings::DrainSettings;
 use crate::transition;
 
 /// Nodes that a worker is told of: as many as it tries. In a large fleet a notice that named all of them for each leg would be
@@ -65,7 +65,7 @@ impl Order {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Drain {
     pub(crate) order: Order,
-    pub(crate) settings: Settings,
+    pub(crate) settings: DrainSettings,
     pub(crate) started: UnixMillis,
     pub(crate) phase: Phase,
     pub(crate) phases: Vec<PhaseTime>,
@@ -129,7 +129,7 @@ impl Drain {
     /// Begins. The node is out of the load balancers' choice from this moment: phase 1 announces it to them together
     /// with the workers, phase 2 sees that they heard.
     #[must_use]
-    pub fn begin(order: Order, settings: Settings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
+    pub fn begin(order: Order, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
         let drain = Self {
             order,
             settings,

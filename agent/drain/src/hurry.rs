@@ -5,7 +5,7 @@ use std::time::Duration;
 use mtxfleet_wire::Mono;
 
 use crate::drain::Drain;
-use crate::settings::Settings;
+use crate::settings::DrainSettings;
 
 /// Of the time that is left this part is kept for the record, and for the answer that lets the machine go.
 const KEPT: u32 = 10;
@@ -45,7 +45,7 @@ impl Drain {
     }
 }
 
-impl Settings {
+impl DrainSettings {
     /// The same for a drain that has to be over in `left`.
     #[must_use]
     pub fn within(&self, left: Duration, of_ingestion: bool) -> Self {
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_drain_fits_the_time_that_its_machine_has_and_keeps_its_own_pace_where_that_does() {
-        let own = Settings::default();
+        let own = DrainSettings::default();
         for of_ingestion in [false, true] {
             for seconds in 0..900 {
                 let left = Duration::from_secs(seconds);

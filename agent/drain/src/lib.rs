@@ -52,7 +52,7 @@ pub use observation::{
     Archived, Candidate, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader,
 };
 pub use ranking::rank;
-pub use settings::Settings;
+pub use settings::DrainSettings;
 pub use transition::Step;
 
 #[cfg(test)]

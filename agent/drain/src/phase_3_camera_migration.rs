@@ -31,7 +31,7 @@ use crate::action::Action;
 use crate::blockers::Blocker;
 use crate::drain::{CANDIDATES_TOLD, Drain};
 use crate::observation::{Candidate, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner};
-use crate::phase_3_worker_migration::{Room, disconnect_readers, disconnect_some};
+use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, disconnect_some};
 use crate::ranking::rank;
 use crate::transition::Step;
 
@@ -131,16 +131,16 @@ pub(crate) fn lead_over(
 
 /// Orders of one look, and what the nodes that take over can carry beside what is under way.
 struct Orders {
-    to_owners: Room,
-    back: Room,
+    to_owners: SpareBandwidth,
+    back: SpareBandwidth,
     ordered: Vec<LegNotice>,
 }
 
 impl Orders {
     fn new(drain: &Drain, seen: &Observation, side: &IngestionSide) -> Self {
         Self {
-            to_owners: Room::for_batch(drain, &seen.candidates),
-            back: Room::for_batch(drain, &side.distribution),
+            to_owners: SpareBandwidth::for_batch(drain, &seen.candidates),
+            back: SpareBandwidth::for_batch(drain, &side.distribution),
             ordered: Vec::new(),
         }
     }

@@ -46,7 +46,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
 
 fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
     let mut blockers = Vec::new();
-    let mut room = Room::for_batch(drain, &seen.candidates);
+    let mut room = SpareBandwidth::for_batch(drain, &seen.candidates);
     let mut batch: Vec<LegNotice> = Vec::new();
     let (asked, waiting): (Vec<&ObservedLeg>, Vec<&ObservedLeg>) = seen
         .legs
@@ -93,12 +93,12 @@ fn warm_first(mut notice: LegNotice) -> LegNotice {
 }
 
 /// How much more may move at once.
-pub(crate) struct Room {
+pub(crate) struct SpareBandwidth {
     bandwidth: Option<u64>,
     legs: usize,
 }
 
-impl Room {
+impl SpareBandwidth {
     pub(crate) fn for_batch(drain: &Drain, candidates: &[Candidate]) -> Self {
         let spare: Option<u64> = candidates.iter().map(|c| c.spare.map(|spare| spare.0)).sum();
         Self { bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64), legs: 0 }

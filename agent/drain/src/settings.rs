@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Deadlines and paces. A drain keeps those it began with, also over a restart of the agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct DrainSettings {
     /// Phase 1 waits this long for acknowledgements.
     pub notice: Duration,
     /// Phase 2 waits this long for the load balancers.
@@ -54,7 +54,7 @@ const fn let_go_after() -> Duration {
     Duration::from_secs(3)
 }
 
-impl Default for Settings {
+impl Default for DrainSettings {
     fn default() -> Self {
         Self {
             notice: Duration::from_secs(3),
@@ -75,7 +75,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl DrainSettings {
     /// The longest a drain can take.
     #[must_use]
     pub fn total(&self, of_ingestion: bool) -> Duration {

@@ -43,14 +43,14 @@ pub struct Whole {
 /// hears from a sender, so a datagram recorded before can be replayed to it once.
 #[derive(Debug, Default)]
 pub struct Senders {
-    known: HashMap<NodeId, Known>,
+    known: HashMap<NodeId, Origin>,
     partial: Vec<Partial>,
     partial_bytes: usize,
     heard: u64,
 }
 
 #[derive(Debug)]
-struct Known {
+struct Origin {
     generation: u64,
     address: SocketAddr,
     window: ReplayWindow,
@@ -146,7 +146,7 @@ impl Senders {
         }
         let window = ReplayWindow::starting_with(counter);
         let (generation, address) = (sender.generation, sender.address);
-        let known = Known { generation, address, window, last_heard: self.heard, heard_at: now };
+        let known = Origin { generation, address, window, last_heard: self.heard, heard_at: now };
         self.known.insert(sender.node.clone(), known);
         Ok(())
     }

@@ -43,7 +43,7 @@ pub struct View {
     me: NodeId,
     my_generation: u64,
     detector: Detector,
-    known: BTreeMap<NodeId, Known>,
+    known: BTreeMap<NodeId, ParsedPeer>,
     looks: u64,
     counters: Arc<GossipCounters>,
     warned_of_clock: bool,
@@ -52,7 +52,7 @@ pub struct View {
 }
 
 /// One peer: the decoded values, each with the version it was parsed at.
-struct Known {
+struct ParsedPeer {
     id: ChitchatId,
     /// The number of the look.
     seen_at: u64,
@@ -134,7 +134,7 @@ impl View {
     /// All peers that have not left, in order of their ids.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
-        let peer = |(node, known): (&NodeId, &Known)| Peer {
+        let peer = |(node, known): (&NodeId, &ParsedPeer)| Peer {
             node: node.clone(),
             alive: self.detector.is_alive(node),
             facts: known.facts.value.clone(),
@@ -173,7 +173,7 @@ impl View {
         let mut change = Change::None;
         if self.known.get(node).is_none_or(|known| known.id != *id) {
             change = Change::Matters;
-            self.known.insert(node.clone(), Known::new(id.clone()));
+            self.known.insert(node.clone(), ParsedPeer::new(id.clone()));
         }
         let Some(known) = self.known.get_mut(node) else { return change };
         known.seen_at = self.looks;
@@ -229,7 +229,7 @@ impl std::fmt::Debug for View {
     }
 }
 
-impl Known {
+impl ParsedPeer {
     fn new(id: ChitchatId) -> Self {
         Self {
             id,

@@ -28,10 +28,10 @@ pub struct Stranger {
 }
 
 #[derive(Debug, Default)]
-pub struct Strangers(Mutex<BTreeMap<(Refusal, SocketAddr), Known>>);
+pub struct Strangers(Mutex<BTreeMap<(Refusal, SocketAddr), Sightings>>);
 
 #[derive(Debug)]
-struct Known {
+struct Sightings {
     node: Option<NodeId>,
     count: u32,
     last: Instant,
@@ -46,7 +46,7 @@ impl Strangers {
                 return;
             }
         }
-        let new = || Known { node: node.cloned(), count: 0, last: now };
+        let new = || Sightings { node: node.cloned(), count: 0, last: now };
         let known = known.entry((why, address)).or_insert_with(new);
         (known.count, known.last) = (known.count.saturating_add(1), now);
     }

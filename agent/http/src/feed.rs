@@ -16,7 +16,7 @@ use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 use self::frame::Frame;
-use super::places::{Place, Places};
+use super::places::{Permit, Places};
 
 /// Events that a client coming back, or coming late, is told again.
 pub const REPLAYED: usize = 256;
@@ -139,7 +139,7 @@ struct Client {
     new: broadcast::Receiver<Arc<Frame>>,
     workers: Option<BTreeSet<WorkerId>>,
     feed: EventFeed,
-    _place: Place,
+    _place: Permit,
 }
 
 impl Client {

@@ -113,7 +113,7 @@ pub(super) fn add_to(api: Api) -> Api {
         versions,
         says("Versions of the settings that another agent lacks, sealed with the cluster key.")
             .needs(Login::Agent)
-            .takes::<exchange::Known>()
+            .takes::<exchange::KnownVersions>()
             .gives_other("application/octet-stream"),
     )
 }
@@ -162,7 +162,7 @@ async fn change(app: Shared, headers: HeaderMap, body: Body) -> Result<Json<Sett
 
 async fn versions(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
     app.auth.agent(&headers)?;
-    let known: exchange::Known = parse(&read_up_to(body, BODY).await?)?;
+    let known: exchange::KnownVersions = parse(&read_up_to(body, BODY).await?)?;
     let (history, key) = (history(&app), app.settings.key);
     let sealed = tokio::task::spawn_blocking(move || exchange::answer(&history, &known, &key)).await;
     match sealed {

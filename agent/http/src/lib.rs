@@ -18,6 +18,8 @@
 mod amplification;
 mod api;
 mod auth;
+pub mod backfill;
+mod budget;
 mod certificate;
 mod drains;
 mod error;
@@ -26,7 +28,6 @@ mod events;
 pub mod example;
 mod feed;
 pub mod fleet_settings;
-pub mod learning;
 pub mod metrics;
 mod once;
 mod openapi;
@@ -35,7 +36,6 @@ mod page;
 mod places;
 pub(crate) mod recordings;
 mod reference;
-mod room;
 mod routes;
 mod serve;
 pub mod settings;
@@ -246,9 +246,9 @@ impl HttpServer {
         metrics.register_collector(serve::collector(Arc::clone(&counts), feed.clone()));
         let auth = Arc::new(auth::Auth::new(settings.keys));
         metrics.register_collector(auth.collector());
-        let room = room::Room::new(limits.answers);
-        let client = settings.playback.colleague.client().build().map_err(std::io::Error::other)?;
-        let recordings = recordings::Recordings::new(settings.playback, room.clone());
+        let budget = budget::Budget::new(limits.answers);
+        let client = settings.playback.agent_login.client().build().map_err(std::io::Error::other)?;
+        let recordings = recordings::Recordings::new(settings.playback, budget.clone());
         let workers = WorkerRecords::new(settings.workers, snapshot.clone(), Arc::clone(&auth), client);
         let days = Days::default();
         let mut tasks = vec![tokio::spawn(days.clone().keep(snapshot.clone()))];
@@ -261,9 +261,9 @@ impl HttpServer {
             auth: Arc::clone(&auth),
             recordings,
             workers: workers.clone(),
-            record: Arc::new(once::OfFile::new(settings.record, room.clone())),
-            live: Arc::new(page::live::Live::new(days.clone(), room.clone())),
-            answers: once::Answers::new(room),
+            record: Arc::new(once::OfFile::new(settings.record, budget.clone())),
+            live: Arc::new(page::live::Live::new(days.clone(), budget.clone())),
+            answers: once::Answers::new(budget),
             settings: settings.settings,
         });
         if let Some((listener, acceptor)) = tls {

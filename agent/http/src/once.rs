@@ -16,8 +16,8 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Snapshot;
+use super::budget::{Budget, json, unwritten};
 use super::error::ApiError;
-use super::room::{Room, json, unwritten};
 use crate::workers::FoundWorkers;
 
 /// `/metrics` is made anew after so long, also where the node has nothing new to show: edges count by themselves, and the age of what
@@ -26,7 +26,7 @@ const FIGURES_FOR: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Answers {
-    pub(super) room: Room,
+    pub(super) budget: Budget,
     of_fleet: Mutex<Made<Snapshot, Bytes>>,
     of_workers: Mutex<Made<FoundWorkers, Bytes>>,
     decisions: Mutex<Made<Snapshot, List>>,
@@ -79,9 +79,9 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Answers {
-    pub(super) fn new(room: Room) -> Self {
+    pub(super) fn new(budget: Budget) -> Self {
         let (of_fleet, of_workers, decisions, figures) = Default::default();
-        Self { room, of_fleet, of_workers, decisions, figures }
+        Self { budget, of_fleet, of_workers, decisions, figures }
     }
 
     pub(super) fn json<T: Serialize>(
@@ -90,7 +90,7 @@ impl Answers {
         now: &Arc<Snapshot>,
         make: impl FnOnce(&Snapshot) -> T,
     ) -> Result<Response, ApiError> {
-        lock(&self.of_fleet).once(route, now, |now| self.room.write(&make(now))).map(json)
+        lock(&self.of_fleet).once(route, now, |now| self.budget.write(&make(now))).map(json)
     }
 
     pub(super) fn workers<T: Serialize>(
@@ -99,7 +99,7 @@ impl Answers {
         found: &Arc<FoundWorkers>,
         make: impl FnOnce(&FoundWorkers) -> T,
     ) -> Result<Response, ApiError> {
-        lock(&self.of_workers).once(route, found, |found| self.room.write(&make(found))).map(json)
+        lock(&self.of_workers).once(route, found, |found| self.budget.write(&make(found))).map(json)
     }
 
     /// The `last` ones, of one role or of both.
@@ -119,7 +119,7 @@ impl Answers {
                 serde_json::to_writer(&mut json, view).map_err(unwritten)?;
             }
             json.push(b']');
-            Ok(List { json: self.room.hold(json)?, begins: begins.into() })
+            Ok(List { json: self.budget.hold(json)?, begins: begins.into() })
         })?;
         let skipped = last.map_or(0, |last| begins.len().saturating_sub(last));
         let begin = begins.get(skipped).copied().unwrap_or(json.len() - 1);
@@ -136,7 +136,8 @@ impl Answers {
     ) -> Result<Response, ApiError> {
         let mut figures = lock(&self.figures);
         figures.answers.retain(|_, (made, _)| made.elapsed() < FIGURES_FOR);
-        let (_, text) = figures.once("", now, |now| Ok((Instant::now(), self.room.hold(render(now).into_bytes())?)))?;
+        let (_, text) =
+            figures.once("", now, |now| Ok((Instant::now(), self.budget.hold(render(now).into_bytes())?)))?;
         Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
     }
 }
@@ -145,13 +146,13 @@ impl Answers {
 #[derive(Debug)]
 pub(super) struct OfFile {
     file: PathBuf,
-    room: Room,
+    budget: Budget,
     read: Mutex<Option<(SystemTime, Bytes)>>,
 }
 
 impl OfFile {
-    pub(super) const fn new(file: PathBuf, room: Room) -> Self {
-        Self { file, room, read: Mutex::new(None) }
+    pub(super) const fn new(file: PathBuf, budget: Budget) -> Self {
+        Self { file, budget, read: Mutex::new(None) }
     }
 
     /// Blocks. The inner error: it is there, and there is no room for it.
@@ -162,7 +163,7 @@ impl OfFile {
             return Ok(Ok(content.clone()));
         }
         *read = None;
-        let content = self.room.hold(state_dir::content(&self.file)?);
+        let content = self.budget.hold(state_dir::content(&self.file)?);
         *read = content.as_ref().ok().map(|content| (changed, content.clone()));
         Ok(content)
     }
@@ -180,7 +181,7 @@ mod tests {
 
     #[test]
     fn an_answer_is_made_once_until_something_changes() {
-        let (answers, mut made) = (Answers::new(Room::new(0)), 0);
+        let (answers, mut made) = (Answers::new(Budget::new(0)), 0);
         let now = snapshot();
         for _ in 0..3 {
             let answer = answers.json("/v1/fleet", &now, |snapshot| {
@@ -196,7 +197,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn figures_are_made_anew_for_a_new_snapshot_and_after_a_moment() {
-        let (answers, now, mut made) = (Answers::new(Room::new(0)), snapshot(), 0);
+        let (answers, now, mut made) = (Answers::new(Budget::new(0)), snapshot(), 0);
         let mut scrape = |now: &Arc<Snapshot>| {
             let count = |_: &Snapshot| {
                 made += 1;

@@ -12,7 +12,7 @@ pub(super) struct Places {
 
 /// Is free again when it is dropped.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Permit {
     taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
     by: IpAddr,
 }
@@ -24,7 +24,7 @@ impl Places {
 
     /// `None` when there is none for who comes from there. All of this machine may be taken by itself: a proxy on it brings
     /// everybody.
-    pub(super) fn take(&self, from: IpAddr) -> Option<Place> {
+    pub(super) fn take(&self, from: IpAddr) -> Option<Permit> {
         let by = from.to_canonical();
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let theirs = taken.get(&by).copied().unwrap_or_default();
@@ -33,7 +33,7 @@ impl Places {
             return None;
         }
         taken.insert(by, theirs + 1);
-        Some(Place { taken: Arc::clone(&self.taken), by })
+        Some(Permit { taken: Arc::clone(&self.taken), by })
     }
 
     pub(super) fn taken(&self) -> usize {
@@ -41,7 +41,7 @@ impl Places {
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(theirs) = taken.get_mut(&self.by) {
@@ -69,7 +69,7 @@ mod tests {
         drop(others);
         assert!(take("10.0.0.3").is_some(), "free again");
         drop(first);
-        let own: Vec<Option<Place>> = (0..5).map(|_| take("127.0.0.1")).collect();
+        let own: Vec<Option<Permit>> = (0..5).map(|_| take("127.0.0.1")).collect();
         assert_eq!((own.iter().flatten().count(), places.taken()), (4, 4));
         drop(own);
         assert_eq!(places.taken(), 0);

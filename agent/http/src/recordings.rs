@@ -30,8 +30,8 @@ use futures::StreamExt as _;
 use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::{Credentials, rfc3339};
 use mtxfleet_node::inventory::path_name;
+use mtxfleet_platform::agent_login::AgentLogin;
 use mtxfleet_platform::clock::Clock;
-use mtxfleet_platform::colleague::Colleague;
 use mtxfleet_wire::{
     NodeClock, NodeId, RecordedSpan, RecordingsView, StreamName, UnansweredNode, UnixMillis, with_causes,
 };
@@ -40,8 +40,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use url::Url;
 
 use super::Snapshot;
+use super::budget::{Budget, json};
 use super::error::ApiError;
-use super::room::{Room, json};
 use super::routes::App;
 use super::serve::Remote;
 use asked::{HOW_TO_ASK, Wanted, check_time};
@@ -66,7 +66,7 @@ const STALL: Duration = Duration::from_secs(10);
 const LIST_BYTES: usize = 4 << 20;
 
 /// Another agent's list. Those of before name every file: 10 MB for a month.
-const COLLEAGUE_BYTES: usize = 16 << 20;
+const AGENT_ANSWER_BYTES: usize = 16 << 20;
 
 /// So MediaMTX's playback server says, with 400, of a stream that it never had.
 const NO_FOLDER: &str = "no such file or directory";
@@ -83,7 +83,7 @@ pub struct PlaybackSettings {
     /// For it: the fleet's own user.
     pub credentials: Credentials,
     /// For the other agents.
-    pub colleague: Colleague,
+    pub agent_login: AgentLogin,
     /// Counts the answers from this node's own recordings that are under way.
     pub fetched: Arc<AtomicU32>,
 }
@@ -94,7 +94,7 @@ pub(super) struct Recordings {
     http: reqwest::Client,
     free: Arc<Semaphore>,
     folders: Arc<Folders>,
-    room: Room,
+    budget: Budget,
 }
 
 /// One entry of MediaMTX's `/list`.
@@ -105,11 +105,11 @@ struct Entry {
 }
 
 impl Recordings {
-    pub(super) fn new(settings: PlaybackSettings, room: Room) -> Self {
+    pub(super) fn new(settings: PlaybackSettings, budget: Budget) -> Self {
         // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
-        let http = settings.colleague.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
+        let http = settings.agent_login.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
         let free = Arc::new(Semaphore::new(AT_A_TIME));
-        Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), room }
+        Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), budget }
     }
 
     /// What all ingestion nodes have of a stream; the archive is not asked.
@@ -251,7 +251,7 @@ impl Recordings {
         if answer.status() != StatusCode::OK {
             return Err(format!("its agent answered {}", answer.status()));
         }
-        let body = bounded(answer, COLLEAGUE_BYTES).await?;
+        let body = bounded(answer, AGENT_ANSWER_BYTES).await?;
         serde_json::from_slice(&body).map_err(|error| error.to_string())
     }
 
@@ -263,7 +263,7 @@ impl Recordings {
     fn remote(&self, peer: &Peer, what: &str, stream: &StreamName) -> reqwest::RequestBuilder {
         // A stream's name holds no character that a path would need escaped.
         let request = self.http.get(format!("{}/v1/{what}/{stream}", peer.http)).query(&[("here", "true")]);
-        self.settings.colleague.sign(request, peer.knows_agents)
+        self.settings.agent_login.sign(request, peer.knows_agents)
     }
 }
 
@@ -290,7 +290,7 @@ pub(super) async fn list(
     view.unanswered.extend(unanswered);
     view.spans.sort_by_key(|span| span.start);
     view.segments.sort_by_key(|segment| segment.start);
-    app.recordings.room.write(&view).map(json)
+    app.recordings.budget.write(&view).map(json)
 }
 
 pub(super) async fn playback(

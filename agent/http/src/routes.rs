@@ -21,11 +21,11 @@ use tokio::sync::{mpsc, watch};
 
 use super::api::{Api, Login, says};
 use super::auth::Auth;
+use super::budget::json;
 use super::error::{ApiError, NotReady, explained};
 use super::once::{Answers, OfFile};
 use super::page::live::{Asked, Live};
 use super::recordings::{self, Recordings};
-use super::room::json;
 use super::{EventFeed, HttpRequest, Metrics, ReloadOrder, Snapshot, events, fleet_settings, openapi, orders, page};
 use crate::fleet_settings::Desk;
 use crate::workers::{FoundWorkers, WorkerRecords};

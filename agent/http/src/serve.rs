@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use super::EventFeed;
 use super::error::{ApiError, PROBLEM};
 use super::metrics::Collector;
-use super::places::{Place, Places};
+use super::places::{Permit, Places};
 
 /// What a client may take.
 #[derive(Debug, Clone, Copy)]
@@ -119,7 +119,7 @@ pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts:
     }
 }
 
-async fn serve(stream: TcpStream, (remote, _place): (Remote, Place), tls: Tls, router: Router, limits: Limits) {
+async fn serve(stream: TcpStream, (remote, _place): (Remote, Permit), tls: Tls, router: Router, limits: Limits) {
     let mut first = [0];
     let Ok(Ok(1)) = timeout(limits.head_within, stream.peek(&mut first)).await else { return };
     if first != [HANDSHAKE] && !tls.is_required {

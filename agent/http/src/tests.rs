@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use mtxfleet_mediamtx::Credentials;
-use mtxfleet_platform::colleague::Colleague;
+use mtxfleet_platform::agent_login::AgentLogin;
 use mtxfleet_platform::tls::install_crypto;
 use mtxfleet_settings::section;
 use mtxfleet_wire::{
@@ -15,17 +15,17 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::budget::Budget;
 use super::example::{decision, desk, full_snapshot, node};
 use super::feed::{Listener, Replay};
 use super::once::{Answers, OfFile};
-use super::room::Room;
 use super::serve::Limits;
 use super::*;
 use crate::workers::WorkerRecords;
 
+mod backfill;
 mod document;
 mod events;
-mod learning;
 mod logins;
 mod page;
 mod recordings;
@@ -82,7 +82,11 @@ fn no_playback() -> PlaybackSettings {
         folder: None,
         archive: None,
         credentials,
-        colleague: Colleague { token: "agent".to_owned(), before: Some("worker".to_owned()), certificates: Vec::new() },
+        agent_login: AgentLogin {
+            token: "agent".to_owned(),
+            before: Some("worker".to_owned()),
+            certificates: Vec::new(),
+        },
         fetched: Arc::default(),
     }
 }
@@ -124,7 +128,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
     let auth = Arc::new(auth::Auth::new(keys()));
     install_crypto();
     let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
-    let room = Room::new(Limits::default().answers);
+    let budget = Budget::new(Limits::default().answers);
     routes::App {
         snapshot,
         requests,
@@ -133,10 +137,10 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
         metrics: Arc::default(),
         workers,
         auth,
-        recordings: super::recordings::Recordings::new(no_playback(), room.clone()),
-        record: Arc::new(OfFile::new(PathBuf::from("/nowhere"), room.clone())),
-        live: Arc::new(super::page::live::Live::new(super::Days::default(), room.clone())),
-        answers: Answers::new(room),
+        recordings: super::recordings::Recordings::new(no_playback(), budget.clone()),
+        record: Arc::new(OfFile::new(PathBuf::from("/nowhere"), budget.clone())),
+        live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
+        answers: Answers::new(budget),
         settings: crate::example::desk(),
     }
 }

@@ -217,7 +217,9 @@ mod tests {
              [[group.program]]\nname = \"p\"\ncommand = [\"true\"]\n{}",
             "[[group.slot]]\n".repeat(slots)
         );
-        Group::new(&super::super::Settings::parse(&text, std::path::Path::new("c.toml")).expect("valid").groups[0])
+        Group::new(
+            &super::super::LocalCloudSettings::parse(&text, std::path::Path::new("c.toml")).expect("valid").groups[0],
+        )
     }
 
     fn at(seconds: u64) -> Mono {

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::group::Launch;
-use super::settings::{GroupSettings, Program, Settings, fill};
+use super::settings::{GroupSettings, LocalCloudSettings, Program, fill};
 
 /// What prepares an instance has this long for each command.
 const PREPARED_WITHIN: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(settings: &Settings, group: &GroupSettings, launch: Launch) -> Self {
+    pub(super) fn new(settings: &LocalCloudSettings, group: &GroupSettings, launch: Launch) -> Self {
         let dir = settings.dir.join(launch.node.as_str());
         let known = group.placeholders(&launch.instance, &launch.node, launch.slot, &dir);
         let all = |words: &[String]| words.iter().map(|word| fill(word, &known)).collect::<Vec<_>>();

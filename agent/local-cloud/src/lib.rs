@@ -30,7 +30,7 @@ use group::{Act, Group};
 use instance::Report;
 #[doc(hidden)]
 pub use settings::fill;
-pub use settings::{GroupSettings, Settings, SettingsError};
+pub use settings::{GroupSettings, LocalCloudSettings, SettingsError};
 
 use mtxfleet_platform::clock::Clock;
 
@@ -60,7 +60,7 @@ enum Request {
 ///
 /// # Errors
 /// When the address is taken, or the folder cannot be made.
-pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
     let clock = Clock::start();
     let logs = settings.logs();
     std::fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
@@ -105,7 +105,7 @@ pub async fn run(settings: Settings, stop: impl Future<Output = ()>) -> anyhow::
 }
 
 struct Cloud {
-    settings: Settings,
+    settings: LocalCloudSettings,
     clock: Clock,
     groups: BTreeMap<Role, Group>,
     faults: Faults,

@@ -16,7 +16,7 @@ pub struct SettingsError(Vec<String>);
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Settings {
+pub struct LocalCloudSettings {
     /// Loopback: whoever reaches it can start and end processes.
     pub listen: SocketAddr,
     /// A folder for each instance, and `logs`.
@@ -87,7 +87,7 @@ pub struct Program {
     pub restart: bool,
 }
 
-impl Settings {
+impl LocalCloudSettings {
     /// # Errors
     /// All that is wrong with the file.
     pub fn load(path: &Path) -> Result<Self, SettingsError> {
@@ -290,12 +290,12 @@ ip = "127.77.0.2"
 
     fn said(from: &str, to: &str) -> String {
         assert!(GOOD.contains(from), "{from}");
-        Settings::parse(&GOOD.replace(from, to), Path::new("c.toml")).expect_err("wrong").to_string()
+        LocalCloudSettings::parse(&GOOD.replace(from, to), Path::new("c.toml")).expect_err("wrong").to_string()
     }
 
     #[test]
     fn placeholders_are_filled_from_the_slot_and_the_instance() {
-        let settings = Settings::parse(GOOD, Path::new("c.toml")).expect("valid");
+        let settings = LocalCloudSettings::parse(GOOD, Path::new("c.toml")).expect("valid");
         let group = &settings.groups[0];
         assert_eq!((group.desired, group.node.as_str()), (1, "distribution-{n}"));
         let (instance, node) = (InstanceId::new("i-7").expect("valid"), NodeId::new("dist-7").expect("valid"));

@@ -6,7 +6,6 @@
 //!
 //! Reference: <https://mediamtx.org/docs/references/control-api>; shapes of v1.20.1 stand in `tests/`.
 
-mod all_at_once;
 pub mod camera;
 pub mod checks;
 mod client;
@@ -15,12 +14,13 @@ mod closing;
 pub mod file;
 #[doc(hidden)]
 pub mod fuzzing;
-mod let_go;
 mod listing;
 mod looking;
 mod openness;
+mod paths_by_file;
 mod pulls;
 pub mod recorded;
+mod removed_paths;
 pub mod settings;
 mod warm_reader;
 mod warmer;
@@ -37,15 +37,15 @@ use mtxfleet_platform::clock::Clock;
 use tokio::sync::{Mutex, watch};
 use url::Url;
 
-pub use all_at_once::AllAtOnce;
 pub use client::SettingsError;
 pub use clients::ConnectedClient;
-pub use let_go::{Configurations, LetGo};
 pub use looking::look_at_server;
 pub use mtxfleet_platform::rfc3339;
 pub use mtxfleet_settings::Credentials;
+pub use paths_by_file::PathsByFile;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
 pub use recorded::{Deletable, KEPT_AT_MOST};
+pub use removed_paths::{Configurations, RemovedPaths};
 pub use warmer::{WarmStatus, Warmer, WarmerSettings};
 
 use self::client::Client;

@@ -89,10 +89,10 @@ pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Opt
 }
 
 /// Of one path, as its API gives them.
-pub(super) type Settings = serde_json::Map<String, serde_json::Value>;
+pub(super) type PathSettings = serde_json::Map<String, serde_json::Value>;
 
 /// Every path of the configuration, with all of its settings.
-pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, Settings)>, ServerProblem> {
+pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
     Ok(read_whole(client, "config/paths", parse_settings, |(name, _)| name).await?.unwrap_or_default())
 }
 
@@ -385,8 +385,8 @@ fn parse_configured(body: &[u8]) -> serde_json::Result<Page<Configured>> {
     page.map(Ok)
 }
 
-fn parse_settings(body: &[u8]) -> serde_json::Result<Page<(String, Settings)>> {
-    let page: RawPage<Settings> = from_json(body)?;
+fn parse_settings(body: &[u8]) -> serde_json::Result<Page<(String, PathSettings)>> {
+    let page: RawPage<PathSettings> = from_json(body)?;
     page.map(|path| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path)))
 }
 

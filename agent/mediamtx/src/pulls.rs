@@ -6,7 +6,7 @@
 //! inventory said, and another one of that without the login. So the agent knows its own after any restart of either.
 //! **Nothing here touches a path without the mark.**
 //!
-//! Many at once are changed by [the file](AllAtOnce) where the agent writes it.
+//! Many at once are changed by [the file](PathsByFile) where the agent writes it.
 //!
 //! MediaMTX connects to the cameras by itself, tries unreachable ones again every 5 s, each apart from the others.
 
@@ -21,9 +21,9 @@ use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::StreamName;
 use tokio::sync::{mpsc, watch};
 
-use super::all_at_once::{AllAtOnce, Marks};
 use super::client::{Answer, Client};
-use super::{MediaMtx, ServerProblem, all_at_once, listing};
+use super::paths_by_file::{Marks, PathsByFile};
+use super::{MediaMtx, ServerProblem, listing, paths_by_file};
 use crate::camera;
 use crate::file::without_addresses;
 pub use mtxfleet_node::inventory::MARK_KEY;
@@ -57,7 +57,7 @@ impl Pulls {
     /// Looks at MediaMTX until it answers, and says what is there; touches nothing before the first orders. `by_file`: where
     /// the agent writes MediaMTX's file.
     #[must_use]
-    pub fn start(mediamtx: Arc<MediaMtx>, by_file: Option<AllAtOnce>) -> (Self, mpsc::Receiver<Event>) {
+    pub fn start(mediamtx: Arc<MediaMtx>, by_file: Option<PathsByFile>) -> (Self, mpsc::Receiver<Event>) {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
         tokio::spawn(carry_out(mediamtx, by_file, wanted, events.clone()));
@@ -103,7 +103,7 @@ pub fn camera_path(camera: &Camera) -> (String, String) {
 
 async fn carry_out(
     mediamtx: Arc<MediaMtx>,
-    mut by_file: Option<AllAtOnce>,
+    mut by_file: Option<PathsByFile>,
     mut wanted: watch::Receiver<Option<PullOrders>>,
     events: mpsc::Sender<Event>,
 ) {
@@ -174,7 +174,7 @@ impl MediaMtx {
     async fn reconcile(
         &self,
         orders: Option<&PullOrders>,
-        by_file: Option<&mut AllAtOnce>,
+        by_file: Option<&mut PathsByFile>,
         known: &BTreeSet<StreamName>,
         is_old: impl Fn() -> bool,
     ) -> Result<Option<PullsReport>, ServerProblem> {
@@ -183,7 +183,7 @@ impl MediaMtx {
             (Some(orders), Some(by_file)) if !has_unordered(&present, orders, known) => {
                 present = by_file.bring_about(self, orders, &present).await.unwrap_or(present);
             }
-            (Some(orders), None) if all_at_once::takes_long(orders, &present) => {
+            (Some(orders), None) if paths_by_file::takes_long(orders, &present) => {
                 static SAID: Once = Once::new();
                 SAID.call_once(|| {
                     tracing::warn!(

@@ -207,7 +207,7 @@ async fn connect(target: &Target) -> io::Result<TcpStream> {
     let Some(port) = target.tls_only_at else { return TcpStream::connect(&target.address).await };
     let host = target.address.rsplit_once(':').map_or(&*target.address, |(host, _)| host);
     let tls = Tls::of_this_machine().map_err(io::Error::other)?;
-    TcpStream::connect(tls.door(host, port).await?).await
+    TcpStream::connect(tls.tunnel(host, port).await?).await
 }
 
 /// What is needed of a response.

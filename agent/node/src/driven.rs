@@ -26,8 +26,8 @@ pub fn facts(name: &str, role: Role) -> NodeFacts {
     }
 }
 
-pub fn settings(role: Role) -> Settings {
-    Settings {
+pub fn settings(role: Role) -> NodeSettings {
+    NodeSettings {
         id: id("me"),
         facts: facts("me", role),
         capacity: Bitrate(1_000_000_000),
@@ -35,7 +35,7 @@ pub fn settings(role: Role) -> Settings {
         anonymous_rtsp: AnonymousRtsp::Worker,
         min_disk_free: 1,
         has_registry: true,
-        drain: mtxfleet_drain::Settings::default(),
+        drain: mtxfleet_drain::DrainSettings::default(),
         records: true,
         recording_dir: Some("/recordings".into()),
         archives: false,
@@ -100,7 +100,7 @@ impl World {
         Self::with(settings(role), None)
     }
 
-    pub fn with(settings: Settings, saved: Option<Saved>) -> (Self, Vec<Effect>) {
+    pub fn with(settings: NodeSettings, saved: Option<Saved>) -> (Self, Vec<Effect>) {
         let now = Now { mono: Mono(Duration::from_secs(10)), wall: UnixMillis(1_000_000) };
         let (node, effects) = Node::start(settings, saved, now);
         (Self { node, now }, effects)

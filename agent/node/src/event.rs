@@ -13,7 +13,7 @@ use mtxfleet_wire::{
     StreamName, Terms, WorkerReport,
 };
 
-use super::Settings;
+use super::NodeSettings;
 use super::cameras::InventoryNews;
 use super::effect::BalancerWord;
 use super::health::availability::Record;
@@ -29,7 +29,7 @@ pub enum Event {
     Server(Result<ServerSample, ServerProblem>),
     Machine(MachineSample),
     /// Problems that the edges see around this node now, all of them.
-    Surroundings(Vec<Finding>),
+    Diagnostics(Vec<Finding>),
     /// Where the fleet's stable names lead now, and from where load balancers ask.
     Names(StableNames),
     /// So many answers from this node's recordings are under way.
@@ -141,7 +141,7 @@ pub enum Event {
     /// Which of the fleet's settings this node has.
     Settings(SettingsReport),
     /// The configuration was read again, and this is what it says now.
-    Reloaded(Box<Settings>),
+    Reloaded(Box<NodeSettings>),
 }
 
 /// How a worker's report came.

@@ -49,7 +49,7 @@ use machine::OwnMachine;
 use outbox::Outbox;
 use publishing::{Publishing, Told};
 use server::Server;
-pub use settings::Settings;
+pub use settings::NodeSettings;
 use sizing::Sizing;
 use sizing::cloud::Cloud;
 use sizing::controls::Controls;
@@ -66,7 +66,7 @@ pub struct Now {
 
 #[derive(Debug)]
 pub struct Node {
-    settings: Settings,
+    settings: NodeSettings,
     /// All nodes, this one as it tells of itself among them.
     fleet: Fleet,
     server: Server,
@@ -100,7 +100,7 @@ impl Node {
     /// `saved` is what [`Effect::Persist`] wrote last; a drain in it goes on, a drained node stays out of service.
     /// What cannot be read is as if it were not there (the caller has said so).
     #[must_use]
-    pub fn start(mut settings: Settings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
+    pub fn start(mut settings: NodeSettings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
         let (fleet, server) = (Fleet::new(settings.id.clone(), settings.dead_after), Server::new(now.mono));
         let mut out = Outbox::new(settings.id.clone(), settings.facts.started);
         out.begin(now);
@@ -197,9 +197,9 @@ impl Node {
                 self.cameras.look_again();
             }
             Event::Machine(sample) => self.server.see_machine(sample),
-            Event::Surroundings(findings) => {
-                self.health.probing.see_surroundings(&findings);
-                self.verdict.see_surroundings(findings);
+            Event::Diagnostics(findings) => {
+                self.health.probing.see_diagnostics(&findings);
+                self.verdict.see_diagnostics(findings);
             }
             Event::Names(names) => self.verdict.see_names(names),
             Event::SentToOwner => self.health.probing.sent_to_owner(now.mono),
@@ -272,7 +272,7 @@ impl Node {
     }
 
     /// Goes on with other settings; a drain under way keeps its own.
-    fn follow(&mut self, mut settings: Settings) {
+    fn follow(&mut self, mut settings: NodeSettings) {
         self.sizing.follow(settings.orchestrator.take());
         self.sizing.leadership.election.set_candidate(settings.leadership.candidate);
         let new = |cloud| Cloud::new(cloud, settings.replace, &self.settings.facts);

@@ -18,7 +18,7 @@ use mtxfleet_drain::{ObservedCamera, Pull};
 use mtxfleet_leader::Fleet;
 use mtxfleet_wire::{Bitrate, CameraSource, Liveness, Mono, Role, ServerHealth, StreamName, StreamReport};
 
-use super::Settings;
+use super::NodeSettings;
 use claims::Claims;
 use readers::Readers;
 use sample::{MachineSample, Open, OwnFile, PathSample, ServerProblem, ServerSample, Takes};
@@ -71,7 +71,7 @@ impl Server {
         &mut self,
         now: Mono,
         look: Result<ServerSample, ServerProblem>,
-        settings: &Settings,
+        settings: &NodeSettings,
         fleet: &Fleet,
         is_claimed: impl Fn(&StreamName) -> bool,
     ) {

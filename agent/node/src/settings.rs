@@ -17,7 +17,7 @@ use super::sizing::leadership::LeadershipSettings;
 use super::verdict::own::Expected;
 
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct NodeSettings {
     pub id: NodeId,
     pub facts: NodeFacts,
     /// Outbound bits per second it is meant to carry at most.
@@ -29,7 +29,7 @@ pub struct Settings {
     pub min_disk_free: u64,
     /// Whether a registry is configured; without one a drain is admitted by what gossip says.
     pub has_registry: bool,
-    pub drain: mtxfleet_drain::Settings,
+    pub drain: mtxfleet_drain::DrainSettings,
     /// MediaMTX is to record, on an ingestion node.
     pub records: bool,
     /// Where this agent reads its recordings; `None`: it asks MediaMTX for them.
@@ -59,7 +59,7 @@ pub struct Settings {
     pub client_networks: Vec<Network>,
 }
 
-impl Settings {
+impl NodeSettings {
     /// The same for a node that ran with `before`: who it is stays.
     #[must_use]
     pub fn after(self, before: &Self) -> Self {

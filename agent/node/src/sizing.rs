@@ -26,7 +26,9 @@ use mtxfleet_leader::election::{Duty, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
-use mtxfleet_leader::{Manner, Note, Orchestrator, Seen, Steered, distribution_orchestrator, ingestion_orchestrator};
+use mtxfleet_leader::{
+    Assessed, Manner, Note, Orchestrator, Steered, distribution_orchestrator, ingestion_orchestrator,
+};
 use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Token};
 
 use super::View;
@@ -74,12 +76,12 @@ struct Last {
     nodes: Vec<NodeView>,
     next: Mono,
     /// What was known when nodes were gathered last, for that decision or since.
-    known: Known,
+    known: InputVersions,
 }
 
 /// Where what is counted comes from. Most events bring nothing new of it, and then there is nothing to gather.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Known {
+struct InputVersions {
     fleet: u64,
     /// This node's own server.
     looked: Option<Mono>,
@@ -232,13 +234,13 @@ impl Sizing {
         pause
     }
 
-    fn known(&self, view: View<'_>) -> Known {
+    fn known(&self, view: View<'_>) -> InputVersions {
         let listing = self.cloud.as_ref().and_then(|cloud| cloud.growing.listing());
-        Known { fleet: view.fleet.version(), looked: view.server.looked, listing }
+        InputVersions { fleet: view.fleet.version(), looked: view.server.looked, listing }
     }
 
     /// Time has passed, or there are other nodes, readers or cameras, or another listing: for these half a second is too long to wait.
-    fn is_due(&mut self, now: Mono, known: Known, nodes: &[NodeView]) -> bool {
+    fn is_due(&mut self, now: Mono, known: InputVersions, nodes: &[NodeView]) -> bool {
         let Some(last) = &mut self.last else { return true };
         let before = std::mem::replace(&mut last.known, known);
         let counted = |node: &NodeView| (node.condition, node.to_move());
@@ -274,14 +276,14 @@ impl Sizing {
             let seen = match cloud {
                 // They may carry what is not seen.
                 _ if is_split && member.is_missed() => {
-                    Seen { liveness: Liveness::Suspect, is_fresh: false, ..Seen::new(member, now) }
+                    Assessed { liveness: Liveness::Suspect, is_fresh: false, ..Assessed::new(member, now) }
                 }
                 Some(cloud) => cloud.silent.judge(now, member),
-                None => Seen::new(member, now),
+                None => Assessed::new(member, now),
             };
             let launched = cloud.zip(seen.instance());
             let is_protected = launched.is_some_and(|(cloud, instance)| cloud.growing.protects(instance));
-            Seen {
+            Assessed {
                 orchestrates: view.is_me(member),
                 // Who would not be let go is not drained.
                 is_kept: launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance)),

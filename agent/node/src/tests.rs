@@ -202,7 +202,7 @@ fn a_distribution_node_that_never_heard_an_owner_serves_after_a_while_unless_its
 
     let (mut world, _) = World::new(Role::Distribution);
     let other_key = super::verdict::kinds::OTHER_KEY.found("10.0.0.9:7946", "");
-    world.apply(Event::Surroundings(vec![other_key]));
+    world.apply(Event::Diagnostics(vec![other_key]));
     assert_eq!(idle(&mut world, 1, &[]), [Some(BalancerWord::Down)]);
     assert_eq!(idle(&mut world, 30, &[]), [None; 30]);
 }
@@ -210,7 +210,7 @@ fn a_distribution_node_that_never_heard_an_owner_serves_after_a_while_unless_its
 #[test]
 fn an_ingestion_node_takes_no_cameras_with_a_key_that_is_not_the_fleets_and_alone_it_does() {
     let others = ["10.0.0.8:7946", "10.0.0.9:7946"].map(|at| super::verdict::kinds::OTHER_KEY.found(at, ""));
-    let other_key = |from: usize| Event::Surroundings(others[..from].to_vec());
+    let other_key = |from: usize| Event::Diagnostics(others[..from].to_vec());
     let started = |others| {
         let mut settings = settings(Role::Ingestion);
         settings.expected.others = others;
@@ -239,11 +239,11 @@ fn two_nodes_of_a_machine_with_a_key_of_its_own_take_nobody_though_they_hear_eac
         settings.facts.gossip = "10.0.0.7:7946".to_owned();
         let (mut world, _) = World::with(settings, None);
         let neighbour = at(peer("b", other), "10.0.0.7:7947");
-        world.apply(Event::Surroundings(others.to_vec()));
+        world.apply(Event::Diagnostics(others.to_vec()));
         let said = |words: Vec<_>| words.into_iter().flatten().last();
         assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), Some(BalancerWord::Down));
         // They have forgotten it.
-        world.apply(Event::Surroundings(Vec::new()));
+        world.apply(Event::Diagnostics(Vec::new()));
         assert_eq!(said(idle(&mut world, 20, std::slice::from_ref(&neighbour))), None);
         let met = [neighbour, at(peer("c", Role::Ingestion), "10.0.0.8:7946")];
         assert_eq!(said(idle(&mut world, 2, &met)), Some(UP), "it has the fleet's key now");

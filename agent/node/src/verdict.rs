@@ -26,7 +26,7 @@ use super::View;
 use super::outbox::Outbox;
 use super::publishing::Told;
 use super::publishing::balancers::Balancers;
-use finds::{Found, Seen};
+use finds::{Evidence, Found};
 use kinds::Kind;
 use names::StableNames;
 
@@ -41,7 +41,7 @@ pub struct Verdict {
     started: Mono,
     looked: Option<Mono>,
     /// What the edges found around this node.
-    surroundings: Vec<Finding>,
+    diagnostics: Vec<Finding>,
     pub names: StableNames,
     /// For the next load report.
     pub own: Vec<Finding>,
@@ -52,13 +52,13 @@ pub struct Verdict {
     /// It has known a node of another machine.
     has_met: bool,
     /// By kind, then by whom it concerns.
-    known: BTreeMap<(&'static str, String), Known>,
+    known: BTreeMap<(&'static str, String), OpenProblem>,
     /// By node; of this one also under an empty name.
-    places: BTreeMap<String, Place>,
+    places: BTreeMap<String, Installation>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct OpenProblem {
     kind: &'static Kind,
     concerned: Concerned,
     helps: Cow<'static, str>,
@@ -69,12 +69,12 @@ struct Known {
 
 impl Verdict {
     pub fn new(started: Mono) -> Self {
-        let (looked, surroundings, names, own, silent_paths, is_last, has_met, known, places) = Default::default();
-        Self { started, looked, surroundings, names, own, silent_paths, is_last, has_met, known, places }
+        let (looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places) = Default::default();
+        Self { started, looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places }
     }
 
-    pub fn see_surroundings(&mut self, findings: Vec<Finding>) {
-        self.surroundings = findings;
+    pub fn see_diagnostics(&mut self, findings: Vec<Finding>) {
+        self.diagnostics = findings;
     }
 
     pub fn see_names(&mut self, names: StableNames) {
@@ -105,7 +105,7 @@ impl Verdict {
         self.silent_paths = own::silent_paths(view, &self.silent_paths, |stream| of.cameras.manages(stream));
         let mut around = names::astray(view, &self.names);
         around.extend(names::hiding_clients(view, &self.names));
-        around.extend(self.surroundings.iter().cloned());
+        around.extend(self.diagnostics.iter().cloned());
         around.extend(names::unasked(view, &self.names));
         // Where it knows nobody at all, that is told.
         let is_apart = view.settings.expected.elsewhere && !self.has_met && view.fleet.others().next().is_some();
@@ -120,14 +120,14 @@ impl Verdict {
         let is_expected =
             |role: &Role| view.fleet.everyone().any(|member| member.serves(*role) && stands(view, member));
         let roles = [Role::Ingestion, Role::Distribution];
-        let seen = Seen {
+        let seen = Evidence {
             view,
             missed: of.health.availability.missed().collect(),
             not_led: roles.into_iter().filter(is_expected).filter(|role| !of.sizing.is_led(view, *role)).collect(),
             paused: roles.into_iter().filter_map(|role| of.sizing.controls.paused(role)).collect(),
         };
         let facts = view.fleet.everyone().filter_map(|member| Some((member, member.peer.facts.as_ref()?)));
-        let place = |facts: &NodeFacts| Place { unit: facts.unit.clone(), config: facts.config.clone() };
+        let place = |facts: &NodeFacts| Installation { unit: facts.unit.clone(), config: facts.config.clone() };
         self.places = facts.map(|(member, facts)| (member.peer.node.to_string(), place(facts))).collect();
         self.places.insert(String::new(), place(&view.settings.facts));
         self.take_in(view, finds::all(&seen), out);
@@ -139,10 +139,11 @@ impl Verdict {
         for (key, (kind, concerned, helps)) in found {
             let known = self.known.remove(&key);
             let (since, told) = known.map_or(((now.mono, now.wall), false), |known| (known.since, known.told));
-            self.known.insert(key, Known { kind, concerned, helps, since, seen: now.mono, told });
+            self.known.insert(key, OpenProblem { kind, concerned, helps, since, seen: now.mono, told });
         }
-        let is_over = |known: &Known| now.mono.since(known.seen) >= LINGERS;
-        let over: Vec<Known> = self.known.extract_if(.., |_, known| is_over(known)).map(|(_, known)| known).collect();
+        let is_over = |known: &OpenProblem| now.mono.since(known.seen) >= LINGERS;
+        let over: Vec<OpenProblem> =
+            self.known.extract_if(.., |_, known| is_over(known)).map(|(_, known)| known).collect();
         let mut new = Vec::new();
         for known in self.known.values_mut().filter(|known| !known.told) {
             known.told =
@@ -156,7 +157,7 @@ impl Verdict {
             out.announce(EventKind::ProblemFound(problem));
         }
         // An agent that was started since does not know of it.
-        let is_known_before = |known: &Known| {
+        let is_known_before = |known: &OpenProblem| {
             let least = SETTLED_AFTER + known.kind.lasts + now.mono.since(known.seen);
             view.fleet.others().any(|other| {
                 let started = other.peer.facts.as_ref().map(|facts| facts.started);
@@ -197,8 +198,8 @@ impl Verdict {
 }
 
 /// Those of one kind are one problem.
-fn problems<'a>(known: impl Iterator<Item = &'a Known>, places: &BTreeMap<String, Place>) -> Vec<Problem> {
-    let mut of_kind: BTreeMap<&str, (&Kind, Vec<&Known>)> = BTreeMap::new();
+fn problems<'a>(known: impl Iterator<Item = &'a OpenProblem>, places: &BTreeMap<String, Installation>) -> Vec<Problem> {
+    let mut of_kind: BTreeMap<&str, (&Kind, Vec<&OpenProblem>)> = BTreeMap::new();
     known.for_each(|known| of_kind.entry(known.kind.id).or_insert((known.kind, Vec::new())).1.push(known));
     let mut problems: Vec<Problem> = kinds::ALL
         .iter()
@@ -209,7 +210,7 @@ fn problems<'a>(known: impl Iterator<Item = &'a Known>, places: &BTreeMap<String
     problems
 }
 
-fn problem(kind: &Kind, of: &[&Known], places: &BTreeMap<String, Place>) -> Problem {
+fn problem(kind: &Kind, of: &[&OpenProblem], places: &BTreeMap<String, Installation>) -> Problem {
     let concerns: Vec<Concerned> =
         of.iter().map(|known| known.concerned.clone()).take(Problem::CONCERNED_SAID).collect();
     let first = concerns.first().map_or("", |first| &first.name);
@@ -229,12 +230,12 @@ fn problem(kind: &Kind, of: &[&Known], places: &BTreeMap<String, Place>) -> Prob
 
 /// What a node's units and its configuration are called.
 #[derive(Debug, Default)]
-struct Place {
+struct Installation {
     unit: String,
     config: String,
 }
 
-impl Place {
+impl Installation {
     /// The same command for the second node of a machine, whose units and files have names of their own, and for a configuration that is
     /// somewhere else.
     fn fit(&self, helps: &str) -> String {

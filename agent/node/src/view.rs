@@ -5,12 +5,12 @@ use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{Liveness, NodeState, Role};
 
 use super::server::Server;
-use super::{Now, Settings};
+use super::{NodeSettings, Now};
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub now: Now,
-    pub settings: &'a Settings,
+    pub settings: &'a NodeSettings,
     /// Of this node.
     pub state: NodeState,
     /// This node's record among the others is of the last time that it was made anew, in this turn or the last.

@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{HandOverRecord, NodeId, Role, StreamName, UnixMillis, WorkerId};
 
-use super::Settings;
+use super::NodeSettings;
 use super::tests::{id, settings};
 use asking::Answer;
 use balancer::Balancer;
@@ -79,7 +79,7 @@ struct World {
     balancers: Vec<Balancer>,
     groups: BTreeMap<Role, Group>,
     /// Of the machines that the cloud launches.
-    configure: fn(&str, Role) -> Settings,
+    configure: fn(&str, Role) -> NodeSettings,
     /// Of pulled cameras.
     inventory: Option<Arc<Inventory>>,
     cameras: BTreeMap<StreamName, Camera>,
@@ -166,14 +166,14 @@ impl World {
         self.add_with(Self::settings(name, role));
     }
 
-    fn add_with(&mut self, settings: Settings) {
+    fn add_with(&mut self, settings: NodeSettings) {
         let node = settings.id.clone();
         self.machines.insert(node.clone(), Machine::new(settings, self.now));
         self.start_agent(&node);
     }
 
     /// As the tests' node has them, under a name of its own; it may become the orchestrator of its role.
-    fn settings(name: &str, role: Role) -> Settings {
+    fn settings(name: &str, role: Role) -> NodeSettings {
         let mut settings = settings(role);
         settings.id = id(name);
         (settings.facts.rtsp, settings.facts.http) = (format!("{name}:8554"), format!("http://{name}:8780"));

@@ -23,10 +23,10 @@ use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::leg::{Leg, Said};
 use crate::plan::{Failed, Left, LegId, Order, Plan, Why};
-use crate::publishing::{Camera, Connected, Node, Place, Publishing};
+use crate::publishing::{Camera, CameraPermit, Connected, Node, Publishing};
 use crate::recipe::{self, Connection, Recipe};
 use crate::ring::{MOST_BYTES, Ring, Start};
-use crate::video::{Seen, Video};
+use crate::video::{PacketKind, Video};
 
 const LOOKED_EVERY: Duration = Duration::from_millis(100);
 
@@ -75,7 +75,7 @@ pub(crate) struct Held {
     plan: Plan,
     legs: Vec<(Leg, Connected)>,
     tasks: JoinSet<(LegId, Done)>,
-    place: Place,
+    place: CameraPermit,
     _among_the_most: Option<OwnedSemaphorePermit>,
     /// When the packets came that the last node may not have passed on.
     wanted: Option<Mono>,
@@ -224,7 +224,7 @@ impl Held {
             && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
         {
             let next = 4 + packet.len();
-            let Seen { begins, is_late, is_keyframe } =
+            let PacketKind { begins, is_late, is_keyframe } =
                 self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
             if begins {
                 self.keep(came, std::mem::take(&mut length));

@@ -36,4 +36,4 @@ mod video;
 
 mod choice;
 
-pub use publishing::{Camera, Node, Publishing, Settings, Status};
+pub use publishing::{Camera, Node, PublishSettings, Publishing, Status};

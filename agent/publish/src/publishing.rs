@@ -31,7 +31,7 @@ pub struct Node {
 }
 
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct PublishSettings {
     pub nodes: watch::Receiver<Arc<Vec<Node>>>,
     /// Nodes are told the client's address by the PROXY protocol, version 2.
     pub send_proxy: bool,
@@ -78,7 +78,7 @@ pub(crate) struct Sums {
 /// All connections to the ingestion ports of one balancer.
 #[derive(Debug)]
 pub struct Publishing {
-    pub(crate) settings: Settings,
+    pub(crate) settings: PublishSettings,
     pub(crate) places: Arc<Semaphore>,
     pub(crate) sums: Sums,
     began: Instant,
@@ -95,7 +95,7 @@ struct Held {
 
 impl Publishing {
     #[must_use]
-    pub fn new(settings: Settings) -> Arc<Self> {
+    pub fn new(settings: PublishSettings) -> Arc<Self> {
         let places = Arc::new(Semaphore::new(settings.max_cameras.min(Semaphore::MAX_PERMITS)));
         let (sums, began, held) = (Sums::default(), Instant::now(), Mutex::default());
         Arc::new(Self { settings, places, sums, began, held })
@@ -149,7 +149,7 @@ impl Publishing {
     }
 
     /// A camera is held from now on. One that was held for the same path before is let go: the later one wins.
-    pub(crate) fn hold(self: &Arc<Self>, camera: Camera) -> Place {
+    pub(crate) fn hold(self: &Arc<Self>, camera: Camera) -> CameraPermit {
         let mut held = self.held();
         let superseded = CancellationToken::new();
         for (older, ended) in held.cameras.values().filter(|(older, _)| older.path == camera.path) {
@@ -159,7 +159,7 @@ impl Publishing {
         let id = held.next;
         held.next += 1;
         held.cameras.insert(id, (camera, superseded.clone()));
-        Place { at: Arc::clone(self), id, superseded }
+        CameraPermit { at: Arc::clone(self), id, superseded }
     }
 
     fn held(&self) -> MutexGuard<'_, Held> {
@@ -195,14 +195,14 @@ impl Drop for Connected {
 
 /// A camera's place among those that are held.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct CameraPermit {
     at: Arc<Publishing>,
     id: u64,
     /// Another camera publishes for this one.
     pub superseded: CancellationToken,
 }
 
-impl Place {
+impl CameraPermit {
     pub(crate) fn published_at(&self, plan: &Plan) {
         if let Some((camera, _)) = self.at.held().cameras.get_mut(&self.id)
             && !camera.nodes.iter().eq(plan.nodes())
@@ -212,7 +212,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for CameraPermit {
     fn drop(&mut self) {
         self.at.held().cameras.remove(&self.id);
     }

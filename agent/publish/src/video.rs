@@ -31,7 +31,7 @@ pub struct Video {
 
 /// What a packet is.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct PacketKind {
     /// The first one of a picture.
     pub begins: bool,
     /// And that is shown before one that has come already.
@@ -80,8 +80,10 @@ impl Video {
         (self.codec == Codec::H264).then(|| decoded.collect())
     }
 
-    pub fn look(&mut self, channel: u8, packet: &[u8]) -> Seen {
-        let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else { return Seen::default() };
+    pub fn look(&mut self, channel: u8, packet: &[u8]) -> PacketKind {
+        let Some((time, payload)) = payload(packet).filter(|_| channel == self.channel) else {
+            return PacketKind::default();
+        };
         let known = self.picture.filter(|(last, _)| *last == time);
         let was_keyframe = known.is_some_and(|(_, is_keyframe)| is_keyframe);
         let is_keyframe = was_keyframe || begins_keyframe(self.codec, payload);
@@ -90,7 +92,11 @@ impl Video {
         if !is_late {
             self.newest = Some(time);
         }
-        Seen { begins: known.is_none(), is_late: is_late && known.is_none(), is_keyframe: is_keyframe && !was_keyframe }
+        PacketKind {
+            begins: known.is_none(),
+            is_late: is_late && known.is_none(),
+            is_keyframe: is_keyframe && !was_keyframe,
+        }
     }
 }
 
@@ -160,8 +166,8 @@ mod tests {
 
     #[test]
     fn pictures_begin_with_a_new_time_and_keyframes_are_told_once() {
-        let (other, begins, found) = (Seen::default(), (true, false), (false, true));
-        let seen = |(begins, is_keyframe)| Seen { begins, is_keyframe, is_late: false };
+        let (other, begins, found) = (PacketKind::default(), (true, false), (false, true));
+        let seen = |(begins, is_keyframe)| PacketKind { begins, is_keyframe, is_late: false };
         let mut h264 = video("streamid=1");
         for (channel, time, payload, wanted) in [
             (2, 1, &[0x41][..], seen(begins)),
@@ -171,8 +177,8 @@ mod tests {
             (2, 2, &[0x7c, 0x05], other),
             (2, 3, &[0x78, 0, 2, 0x67, 0, 0, 1, 0x65], seen((true, true))),
             (2, 6, &[0x7c, 0x81], seen(begins)),
-            (2, 4, &[0x01], Seen { is_late: true, ..seen(begins) }),
-            (2, 5, &[0x01], Seen { is_late: true, ..seen(begins) }),
+            (2, 4, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
+            (2, 5, &[0x01], PacketKind { is_late: true, ..seen(begins) }),
             (2, 9, &[0x41], seen(begins)),
         ] {
             assert_eq!(h264.look(channel, &packet(time, payload)), wanted, "{time} {payload:x?}");

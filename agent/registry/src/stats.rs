@@ -7,7 +7,7 @@ use std::time::Duration;
 use mtxfleet_node::verdict::kinds::{self, Kind};
 use mtxfleet_platform::figures;
 use mtxfleet_platform::figures::Collector;
-use mtxfleet_platform::trouble::Finder;
+use mtxfleet_platform::last_error::Finder;
 use mtxfleet_wire::NodeId;
 
 /// Leases and admissions take a few answers each.

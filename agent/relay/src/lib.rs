@@ -55,5 +55,5 @@ mod metrics;
 pub use metrics::empty as metrics;
 pub use relay::{Error, Relay, RelayConfig, worker};
 pub use shared::{Joined, Shared, SharedConfig, Viewer};
-pub use source::{Find, Place, Source, SourceConfig};
+pub use source::{Find, ReaderPermit, Source, SourceConfig};
 pub use streams::{JoinError, StreamStatus, Totals, Upstream};

@@ -113,7 +113,7 @@ impl Relay {
         let of = config.clone();
         let upstream = move |stream: &StreamName| Some(of.of_stream(stream));
         let figures = config.metrics.map(|listen| (listen, Metrics::default()));
-        let settings = streams::Settings {
+        let settings = streams::StreamsSettings {
             upstream: Box::new(upstream),
             linger: config.linger,
             max_streams: config.max_streams,

@@ -71,7 +71,7 @@ impl Shared {
     #[must_use]
     pub fn new(config: SharedConfig) -> Self {
         let (shutdown, upstreams) = (CancellationToken::new(), Metrics::default());
-        let settings = streams::Settings {
+        let settings = streams::StreamsSettings {
             upstream: config.upstream,
             linger: config.linger,
             max_streams: config.max_streams,

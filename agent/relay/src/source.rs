@@ -53,7 +53,7 @@ pub struct Source {
 
 /// Room for one connection.
 #[derive(Debug)]
-pub struct Place(OwnedSemaphorePermit);
+pub struct ReaderPermit(OwnedSemaphorePermit);
 
 impl Source {
     /// Nothing is opened before a connection comes. Needs a tokio runtime only then.
@@ -74,7 +74,7 @@ impl Source {
         };
         // A stream that lingers has no connection any more.
         let max_streams = max_streams.saturating_mul(2);
-        let settings = streams::Settings {
+        let settings = streams::StreamsSettings {
             upstream: Box::new(upstream),
             linger: LINGER,
             max_streams,
@@ -87,12 +87,12 @@ impl Source {
 
     /// `None` when as many connections as are allowed are served.
     #[must_use]
-    pub fn place(&self) -> Option<Place> {
-        Arc::clone(&self.places).try_acquire_owned().ok().map(Place)
+    pub fn place(&self) -> Option<ReaderPermit> {
+        Arc::clone(&self.places).try_acquire_owned().ok().map(ReaderPermit)
     }
 
     /// Serves a connection of which `read` was read already, in a task of its own.
-    pub fn adopt(&self, place: Place, socket: TcpStream, read: &[u8]) {
+    pub fn adopt(&self, place: ReaderPermit, socket: TcpStream, read: &[u8]) {
         let streams = Arc::clone(&self.streams);
         let read = BytesMut::from(read);
         self.tasks.spawn(async move {

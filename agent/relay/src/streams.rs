@@ -58,7 +58,7 @@ pub enum JoinError {
 
 #[derive(Debug)]
 pub(crate) struct Streams {
-    settings: Settings,
+    settings: StreamsSettings,
     open: Mutex<Open>,
     shutdown: CancellationToken,
     tasks: TaskTracker,
@@ -66,7 +66,7 @@ pub(crate) struct Streams {
 
 pub type Upstream = dyn Fn(&StreamName) -> Option<StreamConfig> + Send + Sync;
 
-pub(crate) struct Settings {
+pub(crate) struct StreamsSettings {
     /// How a stream is opened; `None` when it cannot be.
     pub upstream: Box<Upstream>,
     /// How long an upstream stays open without readers.
@@ -80,7 +80,7 @@ pub(crate) struct Settings {
     pub waits: bool,
 }
 
-impl std::fmt::Debug for Settings {
+impl std::fmt::Debug for StreamsSettings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Settings").field("linger", &self.linger).finish_non_exhaustive()
     }
@@ -152,7 +152,7 @@ impl Drop for Held {
 }
 
 impl Streams {
-    pub(crate) fn new(settings: Settings, shutdown: CancellationToken, tasks: TaskTracker) -> Arc<Self> {
+    pub(crate) fn new(settings: StreamsSettings, shutdown: CancellationToken, tasks: TaskTracker) -> Arc<Self> {
         Arc::new(Self { settings, open: Mutex::default(), shutdown, tasks })
     }
 
@@ -398,7 +398,7 @@ mod tests {
 
     #[test]
     fn totals_do_not_fall_while_an_upstream_closes() {
-        let settings = Settings {
+        let settings = StreamsSettings {
             upstream: Box::new(|_| None),
             linger: Duration::ZERO,
             max_streams: 1,

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use mtxfleet_relay::{Place, Source};
+use mtxfleet_relay::{ReaderPermit, Source};
 use mtxfleet_wire::StreamName;
 
 use super::Shared;
@@ -54,7 +54,7 @@ enum End {
     Garbage,
     Oversize,
     /// The stream itself is the answer: the connection is the relay's from now on, with the question.
-    Relayed(Arc<Source>, Place),
+    Relayed(Arc<Source>, ReaderPermit),
 }
 
 impl From<io::Error> for End {
@@ -169,8 +169,8 @@ impl Connection {
                     Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
                     // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
                     // TLS is turned on node by node, the agent speaks TLS in its place.
-                    Some(vouched) => match vouched.door().await {
-                        Ok(door) => format!("rtsp://{door}"),
+                    Some(vouched) => match vouched.tunnel().await {
+                        Ok(tunnel) => format!("rtsp://{tunnel}"),
                         Err(error) => {
                             tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);
                             return self.write(request.cseq, "502 Bad Gateway", "").await;

@@ -77,7 +77,7 @@ impl HeldQuestions {
     }
 
     /// `None` when there is no place left.
-    pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<Place<'a>> {
+    pub(super) fn enter<'a>(&'a self, stream: &'a StreamName) -> Option<HoldPermit<'a>> {
         let mut waiting = self.lock();
         let of_stream = waiting.per_stream.get(stream).copied().unwrap_or_default();
         if waiting.in_all >= self.in_all || of_stream >= self.per_stream {
@@ -85,7 +85,7 @@ impl HeldQuestions {
         }
         waiting.in_all += 1;
         waiting.per_stream.insert(stream.clone(), of_stream + 1);
-        Some(Place { held: self, stream })
+        Some(HoldPermit { held: self, stream })
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -95,12 +95,12 @@ impl HeldQuestions {
 
 /// A question's place among those that wait; free again when dropped.
 #[derive(Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct HoldPermit<'a> {
     held: &'a HeldQuestions,
     stream: &'a StreamName,
 }
 
-impl Drop for Place<'_> {
+impl Drop for HoldPermit<'_> {
     fn drop(&mut self) {
         let mut waiting = self.held.lock();
         waiting.in_all -= 1;

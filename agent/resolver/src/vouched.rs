@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_ai_client::{Tls, Trust, open_door};
+use mtxfleet_ai_client::{Tls, Trust, open_tunnel};
 use mtxfleet_node::effect::StreamOwner;
 use tokio::net::TcpStream;
 
@@ -29,9 +29,9 @@ impl Vouched {
     }
 
     /// A port of this machine that carries one plain connection there.
-    pub(super) async fn door(&self) -> io::Result<SocketAddr> {
+    pub(super) async fn tunnel(&self) -> io::Result<SocketAddr> {
         let server = tokio::time::timeout(CONNECT, TcpStream::connect(&self.address)).await??;
         server.set_nodelay(true)?;
-        open_door(self.tls()?.wrap(server).await?).await
+        open_tunnel(self.tls()?.wrap(server).await?).await
     }
 }

@@ -76,14 +76,14 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
     let server = Server::start(&mut wiring)?;
     let (api, logins) = Api::start(&mut wiring, &configuration, &fleet, &server, &availability).await?;
     let (mut reloading, orders, reloads) = configuration.start(&mut wiring, &fleet, &api, logins);
-    let surroundings = fleet.surroundings(&mut wiring);
+    let diagnostics = fleet.diagnostics(&mut wiring);
 
     let Wiring { config, clock, started, snapshot, pace, .. } = wiring;
     let now = Now { mono: clock.mono(), wall: started };
     let settings = node_settings(&config, fleet.facts, terms.unwrap_or_default(), controls.unwrap_or_default());
     let (node, first) = Node::start(settings, drain, now);
     let node = node.with_availability(availability.load(), now);
-    let (gossip, moves, (checked_in, checked)) = (fleet.gossip.counters(), surroundings.moves(), mpsc::channel(8));
+    let (gossip, moves, (checked_in, checked)) = (fleet.gossip.counters(), diagnostics.moves(), mpsc::channel(8));
     let edges = Edges {
         gossip: fleet.gossip,
         registry: fleet.registry,
@@ -93,7 +93,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         names: fleet.names,
         mediamtx: server.mediamtx,
         warmer: server.warmer,
-        let_go: server.let_go,
+        removed_paths: server.removed_paths,
         pulls: server.pulls,
         inventory: server.inventory_in_registry,
         webhooks: api.webhooks,
@@ -108,7 +108,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         terms_file,
         controls_file,
         availability,
-        surroundings,
+        diagnostics,
     };
     let inbox = Inbox {
         peers: fleet.peers,

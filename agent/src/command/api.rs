@@ -281,7 +281,7 @@ impl Api {
 /// `certificate`: by which the fleet knows the agent.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
     // An answer to an order may take as long as the registry's admission.
-    crate::edge::colleague::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
+    crate::edge::agent_login::direct_to(Vec::from_iter(certificate)).timeout(Duration::from_secs(10)).build()
 }
 
 fn is_through_tls(agent: &str) -> bool {

@@ -14,7 +14,7 @@ use mtxfleet_wire::{Role, text_of};
 
 use self::first::First;
 use self::folder::{File, Readers};
-use self::settings::Settings;
+use self::settings::InitKeys;
 use super::account::{FOLDER, Owner, become_owner_of};
 use super::output::say;
 use super::render::mediamtx_of;
@@ -163,7 +163,7 @@ impl Init {
     }
 
     /// By the file, then by the flags.
-    fn asked(self) -> anyhow::Result<Settings> {
+    fn asked(self) -> anyhow::Result<InitKeys> {
         let from = self.from.as_ref().map(|file| given(file, &read(file)?)).transpose()?;
         if Owner::of(&self.directory).is_some() && self.directory == Path::new(FOLDER) {
             folder::hand_over(&self.directory, SECRETS.map(|(_, name)| name).into_iter().chain([FIRST]))?;
@@ -172,7 +172,7 @@ impl Init {
         let mut settings = match from {
             Some(given) => given,
             None if self.beside => neighbour(&self.directory)?,
-            None => Settings::default(),
+            None => InitKeys::default(),
         };
         let flags = [("node.role", self.role), ("node.advertise", self.advertise)];
         for (key, value) in flags {
@@ -192,7 +192,7 @@ impl Init {
 }
 
 /// Its fleet, address and name, and where its MediaMTX is to listen.
-fn neighbour(directory: &Path) -> anyhow::Result<Settings> {
+fn neighbour(directory: &Path) -> anyhow::Result<InitKeys> {
     let (mut settings, config) = invite::invitation(&directory.join(AGENT_TOML))
         .context("--beside is for a second node on a machine that has one")?;
     ensure!(!asks_who_it_is(&settings), "on AWS a machine is in the group of one role: launch another for this role");
@@ -210,7 +210,7 @@ fn neighbour(directory: &Path) -> anyhow::Result<Settings> {
 }
 
 /// `beside` is the role of a second node on this machine.
-fn complete(settings: &mut Settings, beside: Option<&str>, has_units: bool) -> anyhow::Result<()> {
+fn complete(settings: &mut InitKeys, beside: Option<&str>, has_units: bool) -> anyhow::Result<()> {
     if settings.get("node.role").is_none() {
         bail!("what is this node for? Give --role ingestion or --role distribution");
     }
@@ -255,12 +255,12 @@ fn complete(settings: &mut Settings, beside: Option<&str>, has_units: bool) -> a
 
 /// On AWS an agent asks at each start who its machine is. In a file that would be true for one machine, and its address may be
 /// another's tomorrow.
-fn asks_who_it_is(settings: &Settings) -> bool {
+fn asks_who_it_is(settings: &InitKeys) -> bool {
     settings.text("cloud.driver") == Some("aws")
 }
 
 /// Who this machine is, and where its servers are to listen.
-fn identify(settings: &mut Settings) -> anyhow::Result<IpAddr> {
+fn identify(settings: &mut InitKeys) -> anyhow::Result<IpAddr> {
     if settings.get("node.advertise").is_none() {
         let address = machine::address(&settings.seeds())?;
         settings.set("node.advertise", address.to_string())?;
@@ -276,7 +276,7 @@ fn identify(settings: &mut Settings) -> anyhow::Result<IpAddr> {
 
 /// Gives every secret: asked for, found in the folder, or new. Those that stand in `settings` afterwards get a file. Where a fleet
 /// `begins`, and at nodes that join it, tokens are in its settings.
-fn secrets(settings: &mut Settings, folder: &Path, begins: bool) -> anyhow::Result<Vec<File>> {
+fn secrets(settings: &mut InitKeys, folder: &Path, begins: bool) -> anyhow::Result<Vec<File>> {
     let mut files = Vec::new();
     for (key, name) in SECRETS {
         let file_key = format!("{key}_file");
@@ -328,7 +328,7 @@ fn random() -> anyhow::Result<String> {
 }
 
 /// Errors name the key, and no line: the text is not written yet.
-fn check(settings: &Settings, folder: &Path, first: Option<&First>) -> anyhow::Result<Config> {
+fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::Result<Config> {
     let file = folder.join(AGENT_TOML).display().to_string();
     let text = settings.write()?;
     let config = match first {
@@ -353,7 +353,7 @@ fn read(file: &Path) -> anyhow::Result<String> {
 }
 
 /// The settings in `text`, which `file` holds.
-fn given(file: &Path, text: &str) -> anyhow::Result<Settings> {
+fn given(file: &Path, text: &str) -> anyhow::Result<InitKeys> {
     let (shown, hint) = if file == Path::new("-") {
         let hint = "; run the command before the `|` by itself, and see whether SSH or sudo refuses it";
         ("standard input".to_owned(), hint)
@@ -361,7 +361,7 @@ fn given(file: &Path, text: &str) -> anyhow::Result<Settings> {
         (file.display().to_string(), "")
     };
     ensure!(!text.trim().is_empty(), "{shown} is empty{hint}");
-    Settings::parse(text).with_context(|| format!("{shown} is no TOML{hint}"))
+    InitKeys::parse(text).with_context(|| format!("{shown} is no TOML{hint}"))
 }
 
 impl Plan {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mtxfleet_local_cloud::{self as local_cloud, Settings};
+use mtxfleet_local_cloud::{self as local_cloud, LocalCloudSettings};
 
 use super::process::stop_signal;
 use crate::edge::tls;
@@ -16,7 +16,7 @@ pub struct LocalCloud {
 
 impl LocalCloud {
     pub async fn run(self) -> anyhow::Result<()> {
-        let settings = Settings::load(&self.config)?;
+        let settings = LocalCloudSettings::load(&self.config)?;
         let filter = tracing_subscriber::EnvFilter::try_from_default_env();
         let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn the_manuals_files_make_agents_that_start() {
         let file = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/ref/local-cloud.toml"));
-        let group = Settings::load(file).unwrap_or_else(|errors| panic!("{errors}")).groups.swap_remove(0);
+        let group = LocalCloudSettings::load(file).unwrap_or_else(|errors| panic!("{errors}")).groups.swap_remove(0);
         let (instance, node) = (InstanceId::new("i-7").expect("valid"), NodeId::new("dist-7").expect("valid"));
         let agent =
             fill(&group.files[0].text, &group.placeholders(&instance, &node, 0, Path::new("/tmp/fleet/dist-7")));

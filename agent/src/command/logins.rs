@@ -10,7 +10,7 @@ use mtxfleet_tls::Identity;
 
 use crate::config::{ClusterKey, Config, Secret};
 use crate::edge::access::{Doorman, DoormanServer};
-use crate::edge::colleague::Colleague;
+use crate::edge::agent_login::AgentLogin;
 use crate::edge::http::Keys;
 
 /// What the agent's HTTP API takes.
@@ -30,9 +30,9 @@ pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
 }
 
 /// What it shows to other agents.
-pub(super) fn colleague(config: &Config) -> Colleague {
+pub(super) fn agent_login(config: &Config) -> AgentLogin {
     let before = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
-    Colleague {
+    AgentLogin {
         token: config.cluster.key.agent_token(),
         // Nodes of a release that would need it are in no strict fleet.
         before: before.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned()),

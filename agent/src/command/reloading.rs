@@ -19,7 +19,7 @@ use crate::config::{CloudDriver, Config, ConfigErrors, Machine};
 use crate::edge::clock::Clock;
 use crate::edge::http::ReloadOrder;
 use crate::edge::resolver::Resolver;
-use crate::node::Settings;
+use crate::node::NodeSettings;
 use crate::node::event::Event;
 use crate::node::verdict::kinds::{self, Kind};
 
@@ -45,7 +45,7 @@ pub(super) struct Reloading {
     pub own: watch::Sender<Vec<String>>,
     /// For the verdict.
     pub refused: watch::Sender<Vec<Finding>>,
-    pub settings: Box<dyn Fn(&Config) -> Settings + Send + Sync>,
+    pub settings: Box<dyn Fn(&Config) -> NodeSettings + Send + Sync>,
     /// Holds one, so that there is room again when the node has taken it.
     pub node: mpsc::Sender<Event>,
 }

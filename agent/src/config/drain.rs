@@ -1,13 +1,13 @@
 //! `[drain]`: deadlines and paces of the five phases.
 
-use mtxfleet_drain::Settings;
+use mtxfleet_drain::DrainSettings;
 
 use super::section::Section;
 
 #[derive(Debug)]
 pub(super) struct DrainSection {
     /// Without what `[balancer.haproxy]` says.
-    pub(super) settings: Settings,
+    pub(super) settings: DrainSettings,
     pub(super) exit_when_drained: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) fn drain(section: &Section<'_>) -> Option<DrainSection> {
         section.refuse(key, "drain.viewer_cut is the last part of drain.viewer_window; it must not be longer");
     }
     Some(DrainSection {
-        settings: Settings {
+        settings: DrainSettings {
             notice: notice?,
             balancer_deadline: balancer_deadline?,
             worker_deadline: worker_deadline?,
@@ -77,7 +77,7 @@ pub(super) fn drain(section: &Section<'_>) -> Option<DrainSection> {
             cleanup_deadline: cleanup_deadline?,
             camera_deadline: camera_deadline?,
             recording_grace: recording_grace?,
-            ..Settings::default()
+            ..DrainSettings::default()
         },
         exit_when_drained: on_complete?,
     })

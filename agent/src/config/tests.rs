@@ -27,7 +27,7 @@ fn errors_with(lines: &str) -> Vec<String> {
 fn the_least_file_has_every_default() {
     let config = Config::parse(&least(), "agent.toml").unwrap();
     assert_eq!(config.node.role, Role::Distribution);
-    assert_eq!(config.drain, mtxfleet_drain::Settings::default());
+    assert_eq!(config.drain, mtxfleet_drain::DrainSettings::default());
     assert!(!config.exit_when_drained && config.webhooks.is_empty());
     assert_eq!(config.gossip.advertise, "10.0.0.7:7946");
     assert_eq!(config.gossip.interval, Duration::from_millis(200));

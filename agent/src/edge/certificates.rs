@@ -125,7 +125,7 @@ Ud0i/LiNu5/GsvgRA1p4NQtL6cfzPjo5OXAuBQ==
         let found = tokio::time::timeout(Duration::from_secs(20), findings.changed()).await;
         found.expect("it looks at once").expect("it goes on");
         let mut world = World::serving(Role::Distribution);
-        world.apply(Event::Surroundings(findings.borrow().clone()));
+        world.apply(Event::Diagnostics(findings.borrow().clone()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         let told = problems.iter().find(|told| told.problem == "certificate_expires").expect("it is told");

@@ -13,7 +13,7 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
     ),
     (
         "over 64 KiB that clients take at a time | 128 MiB |",
-        concat!(include_str!("../../http/src/serve.rs"), include_str!("../../http/src/room.rs")),
+        concat!(include_str!("../../http/src/serve.rs"), include_str!("../../http/src/budget.rs")),
         &["answers: 128 << 20,", "const LONG: usize = 64 * 1024;"],
     ),
     (

@@ -3,16 +3,16 @@
 
 pub mod certificates;
 pub mod collectors;
+pub mod diagnostics;
 pub mod forwarder;
+pub mod frames_lost;
 pub mod inventory;
 #[cfg(test)]
 mod limits;
-pub mod losses;
 pub mod names;
 pub mod server_file;
 pub mod settings;
 pub mod strangers;
-pub mod surroundings;
 pub mod system;
 pub mod systemd;
 pub mod webhook;
@@ -22,11 +22,11 @@ pub use mtxfleet_archive as archive;
 pub use mtxfleet_cloud as cloud;
 pub use mtxfleet_gossip as gossip;
 pub use mtxfleet_http as http;
-pub use mtxfleet_http::{learning, workers};
+pub use mtxfleet_http::{backfill, workers};
 pub use mtxfleet_load_balancer as load_balancer;
 pub use mtxfleet_mediamtx as mediamtx;
 pub use mtxfleet_mediamtx::checks;
-pub use mtxfleet_platform::{clock, colleague, tls, trouble};
+pub use mtxfleet_platform::{agent_login, clock, last_error, tls};
 pub use mtxfleet_registry as registry;
 pub use mtxfleet_resolver as resolver;
 pub use mtxfleet_state::{availability_file, state_dir, state_file};

@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::access::Doorman;
+use super::diagnostics::Finder;
 use super::http::Snapshot;
 use super::http::strangers::here;
 use super::mediamtx::MediaMtx;
-use super::surroundings::Finder;
 use crate::node::verdict::kinds;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);

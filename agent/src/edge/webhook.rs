@@ -25,10 +25,10 @@ use tokio::sync::{mpsc, oneshot};
 use url::Url;
 
 use super::clock::Clock;
+use super::diagnostics::Finder;
 use super::http::metrics::Collector;
-use super::surroundings::Finder;
+use super::last_error::LastError;
 use super::tls::install_crypto;
-use super::trouble::Trouble;
 use crate::node::verdict::kinds;
 
 /// Events that wait for one hook; beyond it new ones are dropped and counted.
@@ -167,7 +167,7 @@ impl Webhooks {
         tokio::time::timeout(within, all).await.is_ok_and(|flushed| flushed.into_iter().all(|done| done))
     }
 
-    /// For [`super::surroundings::Surroundings`].
+    /// For [`super::diagnostics::Diagnostics`].
     #[must_use]
     pub fn finder(&self, node: NodeId) -> Finder {
         let all = self.clone();
@@ -220,7 +220,7 @@ struct Hook {
     /// It answered `410 Gone`.
     stopped: AtomicBool,
     /// With the last event.
-    trouble: Trouble,
+    last_error: LastError,
 }
 
 impl std::fmt::Debug for Hook {
@@ -248,7 +248,7 @@ impl Hook {
             dropped: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
-            trouble: Trouble::default(),
+            last_error: LastError::default(),
         }
     }
 
@@ -260,7 +260,7 @@ impl Hook {
     fn fails(&self) -> Option<String> {
         let is_stopped = self.stopped.load(Relaxed);
         let gone = is_stopped.then(|| "it answered 410 Gone, and is told nothing more".to_owned());
-        Some(format!("{}: {}", self.name, gone.or_else(|| self.trouble.lately(Duration::MAX))?))
+        Some(format!("{}: {}", self.name, gone.or_else(|| self.last_error.lately(Duration::MAX))?))
     }
 
     async fn deliver(&self, client: &reqwest::Client, delivery: &Delivery, pace: &Pace) {
@@ -269,14 +269,14 @@ impl Hook {
             let (why, asked) = match self.attempt(client, delivery).await {
                 Outcome::Taken => {
                     self.delivered.fetch_add(1, Relaxed);
-                    self.trouble.note(None);
+                    self.last_error.note(None);
                     return;
                 }
                 Outcome::Gone => {
                     tracing::warn!(hook = self.name, "the webhook answered 410 Gone and is stopped");
                     self.stopped.store(true, Relaxed);
                     self.dropped.fetch_add(1, Relaxed);
-                    self.trouble.note(None);
+                    self.last_error.note(None);
                     return;
                 }
                 Outcome::Failed { why, retry_after } => (why, retry_after),
@@ -285,7 +285,7 @@ impl Hook {
             let Some(pause) = pauses.next() else {
                 tracing::warn!(hook = self.name, event = delivery.id, why, "a webhook's event is given up");
                 self.dropped.fetch_add(1, Relaxed);
-                self.trouble.note(Some(why));
+                self.last_error.note(Some(why));
                 return;
             };
             tokio::time::sleep(asked.map_or(*pause, |asked| asked.clamp(*pause, pace.longest))).await;
@@ -297,13 +297,13 @@ impl Hook {
         match self.attempt(client, lost).await {
             Outcome::Failed { why, .. } => {
                 self.failed.fetch_add(1, Relaxed);
-                self.trouble.note(Some(why));
+                self.last_error.note(Some(why));
                 return false;
             }
             Outcome::Taken => _ = self.delivered.fetch_add(1, Relaxed),
             Outcome::Gone => self.stopped.store(true, Relaxed),
         }
-        self.trouble.note(None);
+        self.last_error.note(None);
         true
     }
 
@@ -356,7 +356,7 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace)
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(pace.attempt);
     let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
         Ok(client) => client,
-        Err(error) => return hook.trouble.note(Some(format!("nothing can be sent from this machine: {error}"))),
+        Err(error) => return hook.last_error.note(Some(format!("nothing can be sent from this machine: {error}"))),
     };
     // Given up, and tried again now and then: the next event may be days away, and nobody knew that the receiver is back.
     let mut lost: Option<Delivery> = None;
@@ -386,7 +386,7 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace)
                     hook.dropped.fetch_add(1, Relaxed);
                 } else {
                     hook.deliver(&client, &delivery, &pace).await;
-                    lost = hook.trouble.lately(Duration::MAX).map(|_| delivery);
+                    lost = hook.last_error.lately(Duration::MAX).map(|_| delivery);
                 }
                 hook.waiting.fetch_sub(1, Relaxed);
             }

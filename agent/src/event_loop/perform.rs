@@ -119,8 +119,8 @@ impl EventLoop {
                 edges.resolver.as_ref().inspect(|resolver| resolver.set_owners(owners));
             }
             Effect::KeepWarm(streams) => edges.warmer.set(streams),
-            Effect::LetGo(streams) => edges.let_go.set(streams),
-            Effect::CheckLetGo => edges.let_go.check(),
+            Effect::LetGo(streams) => edges.removed_paths.set(streams),
+            Effect::CheckLetGo => edges.removed_paths.check(),
             Effect::Pull(orders) => {
                 edges.pulls.as_ref().inspect(|pulls| pulls.order(orders));
             }

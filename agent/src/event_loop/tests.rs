@@ -6,12 +6,12 @@ use mtxfleet_wire::UnixMillis;
 
 use super::*;
 use crate::config::ClusterKey;
-use crate::edge::colleague::Colleague;
+use crate::edge::agent_login::AgentLogin;
 use crate::edge::gossip::GossipSettings;
 use crate::edge::load_balancer::AgentCheckSettings;
 use crate::edge::mediamtx::{MediaMtxSettings, WarmerSettings};
 use crate::edge::state_dir::{StateDir, Writer};
-use crate::edge::{names, surroundings};
+use crate::edge::{diagnostics, names};
 use crate::node::driven::settings;
 
 /// With its state in `dir`. Its inbox is what a task of gossip that panicked leaves.
@@ -47,13 +47,13 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
     let (checked_in, checked) = mpsc::channel(1);
     let (counters, told) = (gossip.counters(), gossip.advertised());
     let nothing = std::iter::empty();
-    let surroundings =
-        Surroundings::watch(id.clone(), counters, here.to_string(), told, nothing, Vec::new(), surroundings::look_up);
+    let diagnostics =
+        Diagnostics::watch(id.clone(), counters, here.to_string(), told, nothing, Vec::new(), diagnostics::look_up);
     let edges = Edges {
         gossip,
         registry: None,
         cloud: None,
-        let_go: LetGo::start(
+        removed_paths: RemovedPaths::start(
             Arc::clone(&mediamtx),
             StateFile::open(&state_dir, "paths.json").expect("opened"),
             Default::default(),
@@ -80,12 +80,12 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         recordings_fetched: Arc::default(),
         forwarder: Forwarder {
             client: reqwest::Client::new(),
-            colleague: Colleague { token: String::new(), before: None, certificates: Vec::new() },
+            agent_login: AgentLogin { token: String::new(), before: None, certificates: Vec::new() },
         },
         availability: AvailabilityFile::new(&state_dir),
         restart_command: Vec::new(),
         checked: checked_in,
-        surroundings,
+        diagnostics,
         names: Names::follow(watch::channel(Default::default()).1, here.ip(), names::system_resolver),
     };
     let now = Now { mono: clock.mono(), wall: Clock::wall() };

@@ -203,7 +203,7 @@ mod tests {
         };
         let (drain, _) = mtxfleet_drain::Drain::begin(
             order,
-            mtxfleet_drain::Settings::default(),
+            mtxfleet_drain::DrainSettings::default(),
             mtxfleet_wire::Mono::default(),
             UnixMillis(5),
         );

@@ -19,7 +19,7 @@ fn token(epoch: u64, run: RunId) -> Token {
 }
 
 fn election() -> Election {
-    Election::new(ROLE, id("me"), ME, Settings::default(), Terms::default())
+    Election::new(ROLE, id("me"), ME, ElectionSettings::default(), Terms::default())
 }
 
 fn tick(election: &mut Election, ms: u64) -> Vec<LeaseOrder> {
@@ -322,7 +322,7 @@ fn whoever_was_frozen_looks_again_before_it_lets_anything_grow() {
 
 #[test]
 fn an_agent_that_may_not_lead_asks_nothing_and_still_keeps_the_terms() {
-    let settings = Settings { candidate: false, ..Settings::default() };
+    let settings = ElectionSettings { candidate: false, ..ElectionSettings::default() };
     let mut election = Election::new(ROLE, id("me"), ME, settings, Terms::default());
     assert!(tick(&mut election, 0).is_empty() && election.wake().is_none());
     assert_eq!(election.duty(at(0)), Duty::Idle(Why::NotACandidate));

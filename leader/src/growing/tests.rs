@@ -54,7 +54,7 @@ struct World {
 
 impl World {
     fn new(nodes: u32) -> Self {
-        let settings = Settings { poll_every: Duration::from_secs(5), boot_deadline: Duration::from_secs(60) };
+        let settings = GrowthSettings { poll_every: Duration::from_secs(5), boot_deadline: Duration::from_secs(60) };
         let mut world = Self {
             now: 1_000,
             growing: Growing::new(Role::Distribution, settings),

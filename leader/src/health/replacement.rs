@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::looks_split;
 use crate::cloud::{Group, Instance, InstanceState};
-use crate::{Member, Note, Seen};
+use crate::{Assessed, Member, Note};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplaceSettings {
@@ -220,9 +220,9 @@ impl Replacer {
     }
 
     /// `members` are all of the fleet, this node among them; `group` is the newest complete listing, if there is one.
-    pub fn judge(&mut self, now: Mono, role: Role, members: &[Seen<'_>], group: Option<&Group>) -> Verdict {
+    pub fn judge(&mut self, now: Mono, role: Role, members: &[Assessed<'_>], group: Option<&Group>) -> Verdict {
         let mut verdict = Verdict::default();
-        let mine: Vec<Seen<'_>> = members.iter().copied().filter(|seen| seen.member.is_of(role)).collect();
+        let mine: Vec<Assessed<'_>> = members.iter().copied().filter(|seen| seen.member.is_of(role)).collect();
         let mut wanted = Vec::new();
         for seen in &mine {
             if let Some(reason) = ails(seen).filter(|_| !has_neighbour(seen, members)) {
@@ -292,10 +292,11 @@ impl Replacer {
     }
 
     /// Those that had their time.
-    fn never_joined<'a>(&self, members: &[Seen<'_>], group: &'a Group) -> Vec<&'a Instance> {
+    fn never_joined<'a>(&self, members: &[Assessed<'_>], group: &'a Group) -> Vec<&'a Instance> {
         let spoken_for = |instance: &Instance| {
-            let speaks =
-                |seen: &Seen<'_>| seen.instance() == Some(&instance.id) || instance.node.as_ref() == Some(seen.node());
+            let speaks = |seen: &Assessed<'_>| {
+                seen.instance() == Some(&instance.id) || instance.node.as_ref() == Some(seen.node())
+            };
             members.iter().any(speaks)
         };
         let late = |instance: &&Instance| {
@@ -318,9 +319,9 @@ impl Replacer {
     }
 
     /// `unheard`: instances that nobody speaks for.
-    fn doubt(&self, mine: &[Seen<'_>], group: Option<&Group>, unheard: usize) -> Option<Held> {
+    fn doubt(&self, mine: &[Assessed<'_>], group: Option<&Group>, unheard: usize) -> Option<Held> {
         // One that was replaced already is dead beyond doubt, and says nothing about the others; nor does one that left before.
-        let counts = |seen: &&Seen<'_>| match (seen.instance(), group) {
+        let counts = |seen: &&Assessed<'_>| match (seen.instance(), group) {
             _ if seen.member.is_in(NodeState::Offline) => false,
             (Some(instance), Some(group)) => {
                 group.present().any(|present| present.id == *instance) && !self.is_ordered(instance)
@@ -346,8 +347,8 @@ impl Replacer {
 }
 
 /// A node of the other role lives on the same machine.
-fn has_neighbour(seen: &Seen<'_>, members: &[Seen<'_>]) -> bool {
-    let is_there = |other: &Seen<'_>| {
+fn has_neighbour(seen: &Assessed<'_>, members: &[Assessed<'_>]) -> bool {
+    let is_there = |other: &Assessed<'_>| {
         other.node() != seen.node() && other.instance() == seen.instance() && other.liveness == Liveness::Alive
     };
     seen.instance().is_some() && members.iter().any(|other| is_there(other) && !other.member.has_left())
@@ -373,7 +374,7 @@ impl Target {
     }
 }
 
-fn target(seen: &Seen<'_>, group: Option<&Group>) -> Target {
+fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Target {
     let (node, id) = (seen.node(), seen.instance());
     let Some(group) = group else { return Target::Kept(node.clone(), Held::NoListing) };
     let is_its_own = |instance: &&Instance| match id {
@@ -389,16 +390,16 @@ fn target(seen: &Seen<'_>, group: Option<&Group>) -> Target {
 }
 
 /// Nodes that live on an instance of the group, perhaps, and neither they nor the cloud say on which.
-fn without_known_instance<'a>(mine: &[Seen<'a>], group: &Group) -> Vec<&'a NodeId> {
-    let is_unsaid = |seen: &&Seen<'_>| {
+fn without_known_instance<'a>(mine: &[Assessed<'a>], group: &Group) -> Vec<&'a NodeId> {
+    let is_unsaid = |seen: &&Assessed<'_>| {
         let is_listed = group.instances.iter().any(|instance| instance.node.as_ref() == Some(seen.node()));
         seen.liveness != Liveness::Dead && seen.instance().is_none() && !is_listed
     };
-    mine.iter().filter(is_unsaid).map(Seen::node).collect()
+    mine.iter().filter(is_unsaid).map(Assessed::node).collect()
 }
 
 /// A node that is offline was drained, and ends itself, unless it asks to be replaced: that stands after its death.
-fn ails(seen: &Seen<'_>) -> Option<ReplaceReason> {
+fn ails(seen: &Assessed<'_>) -> Option<ReplaceReason> {
     let drained = seen.member.is_in(NodeState::Offline);
     let hopeless = seen.load().and_then(|load| load.health.as_ref()).filter(|health| health.hopeless);
     let node = seen.node().clone();
@@ -414,8 +415,8 @@ fn ails(seen: &Seen<'_>) -> Option<ReplaceReason> {
     }
 }
 
-fn strays(mine: &[Seen<'_>], group: &Group) -> BTreeSet<NodeId> {
-    let is_stray = |seen: &&Seen<'_>| {
+fn strays(mine: &[Assessed<'_>], group: &Group) -> BTreeSet<NodeId> {
+    let is_stray = |seen: &&Assessed<'_>| {
         let is_unlisted = |instance: &InstanceId| group.instance(instance).is_none();
         seen.liveness == Liveness::Alive && seen.instance().is_some_and(is_unlisted)
     };

@@ -3,7 +3,7 @@ use mtxfleet_wire::HealthReport;
 use super::*;
 use crate::fixtures::{self, id, instance_id};
 use crate::health::cut_off;
-use crate::{Member, Seen};
+use crate::{Assessed, Member};
 
 fn member(name: &str) -> Member {
     fixtures::member(name, Role::Distribution)
@@ -14,8 +14,8 @@ fn taken_for(liveness: Liveness, mut member: Member) -> Member {
     member
 }
 
-fn seen(members: &[Member]) -> Vec<Seen<'_>> {
-    members.iter().map(|member| Seen::new(member, Mono::default())).collect()
+fn seen(members: &[Member]) -> Vec<Assessed<'_>> {
+    members.iter().map(|member| Assessed::new(member, Mono::default())).collect()
 }
 
 fn ingestion(name: &str) -> Member {

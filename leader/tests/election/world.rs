@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::election::{Duty, Election, LeaseAnswer, LeaseOrder, Neighbour, Settings};
+use mtxfleet_leader::election::{Duty, Election, ElectionSettings, LeaseAnswer, LeaseOrder, Neighbour};
 use mtxfleet_wire::{Mono, NodeId, NodeState, Role, Terms, TermsReport, Token};
 
 use super::invariants::{Invariant, Judge, Judged, require};
@@ -200,7 +200,7 @@ impl World {
         (node.reaches_redis, node.gave_up) = (false, false);
         let kept = if forget { Terms::default() } else { node.disk };
         let run = run_id(number, node.starts);
-        let election = Election::new(ROLE, node.id.clone(), run, Settings::default(), kept);
+        let election = Election::new(ROLE, node.id.clone(), run, ElectionSettings::default(), kept);
         node.election = Some(election);
     }
 

@@ -117,7 +117,7 @@ impl Source {
             if url.scheme() == "rtsps" {
                 let tls =
                     Tls::new(&Trust::Certificate(fingerprint.to_owned()), "localhost").map_err(anyhow::Error::msg)?;
-                let door = tls.door(url.host_str().unwrap_or_default(), url.port().unwrap_or(322)).await?;
+                let door = tls.tunnel(url.host_str().unwrap_or_default(), url.port().unwrap_or(322)).await?;
                 at = Url::parse(&format!("rtsp://{door}"))?;
             }
             ensure!(at.scheme() == "rtsp", "the source redirects to {url}, which is no rtsp://");

@@ -1,6 +1,6 @@
 use super::*;
 use crate::budget::{Budget, OWN};
-use crate::config::{Settings, StreamConfig};
+use crate::config::{CheckedConfig, StreamConfig};
 use crate::replay::Replay;
 use crate::resume::Recorded;
 
@@ -85,11 +85,11 @@ fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_th
         assembly.resume(Vec::new());
         let born = assembly.born.expect("it resumed");
         let taken = |n: u64| born - ms(2_000) + ms(40 * n);
-        assembly.resume((0..20).map(|n| Known { hash: n, time: 3_600 * n as i64, wall: taken(n) }).collect());
+        assembly.resume((0..20).map(|n| HandedOver { hash: n, time: 3_600 * n as i64, wall: taken(n) }).collect());
         assembly.born = Some(born);
         let clock_ahead = ahead.as_millis() as i64 - behind.as_millis() as i64;
         let filling = assembly.need().expect("a recording is wanted").filling;
-        assembly.begin(Place { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
+        assembly.begin(Entered { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
         for n in 0..100 {
             let wall = taken(n) + ahead - behind;
             let (ticks, keyframe, lead) = (3_600 * n as i64, n == 0, n < 20);
@@ -112,7 +112,7 @@ fn a_worker_that_starts_again_knows_when_its_first_live_frames_were_taken() {
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
-    assembly.resume(vec![Known { hash: 0, time: 0, wall: wall_now() }]);
+    assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
     // The next report comes in ten seconds.
     let report = LegItem::Report { track: 0, ntp: (wall_now().as_secs() + 2_208_988_800) << 32, rtp: 0 };
     assembly.push(ms(0), leg, report);
@@ -136,7 +136,7 @@ async fn a_worker_that_comes_back_gets_every_live_frame_from_then_on_whatever_be
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
         let leg = assembly.open_leg(ms(0), &[]);
-        assembly.resume(vec![Known { hash: 0, time: 0, wall: wall_now() }]);
+        assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
         push_frames(&mut assembly, leg, 0..25);
         replay.apply(ms(1_000), trouble(why()), &mut assembly);
         push_frames(&mut assembly, leg, 25..50);
@@ -209,7 +209,7 @@ async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
         assembly.share = Share::of(&NO_MORE);
         let leg = assembly.open_leg(ms(0), &[]);
-        assembly.resume(vec![Known { hash: 0, time: 0, wall: wall_now() }]);
+        assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
         if failed {
             replay.apply(ms(0), playback::Event::Failed("its agent is away".to_owned()), &mut assembly);
         }
@@ -262,7 +262,7 @@ fn packets_were_lost() -> (Assembly, LegKey, Replay) {
         worker_token: Some("token".into()),
         ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")
     };
-    let settings = Settings::try_from(config).expect("valid");
+    let settings = CheckedConfig::try_from(config).expect("valid");
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
@@ -316,7 +316,7 @@ async fn live_frames_wait_while_agents_are_busy_with_others_but_not_for_ever() {
 fn camera_that_went_off() -> (Assembly, LegKey, Replay) {
     // Another part of the process may have installed it.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let settings = Settings::try_from(StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")).expect("valid");
+    let settings = CheckedConfig::try_from(StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")).expect("valid");
     let (two, _) = two_legs();
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
@@ -350,7 +350,7 @@ async fn a_recording_is_asked_again_once_all_that_it_gave_was_taken() {
     let end = replay.next().await;
     replay.apply(
         ms(0),
-        playback::Event::Begin(Place { filling: 0, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 }),
+        playback::Event::Begin(Entered { filling: 0, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 }),
         &mut assembly,
     );
     let early = tokio::time::timeout(Duration::from_secs(60), replay.next()).await;

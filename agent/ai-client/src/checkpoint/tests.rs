@@ -3,7 +3,7 @@
 use super::*;
 use crate::shared_redis::tests::{a_redis, settings};
 
-fn record(settings: &Settings, done: u64) -> String {
+fn record(settings: &CheckedConfig, done: u64) -> String {
     let checkpoint = Checkpoint {
         schema: CHECKPOINT_SCHEMA,
         worker: settings.worker.clone(),
@@ -18,7 +18,7 @@ fn record(settings: &Settings, done: u64) -> String {
 }
 
 /// Loses everything, and has a node of the fleet again.
-async fn lose(redis: &mut redis::aio::MultiplexedConnection, settings: &Settings) {
+async fn lose(redis: &mut redis::aio::MultiplexedConnection, settings: &CheckedConfig) {
     let mut commands = redis::pipe();
     commands.cmd("FLUSHALL").ignore().hset(settings.keys.nodes(), "a", "{}").ignore();
     commands.exec_async(redis).await.expect("done");

@@ -8,7 +8,7 @@ use url::Url;
 
 use super::piece::{Cursor, Piece};
 use crate::access::reason;
-use crate::config::Settings;
+use crate::config::CheckedConfig;
 use crate::fmp4::Fmp4Error;
 use crate::notices::in_own_order;
 use crate::segment::Index;
@@ -108,14 +108,14 @@ impl Answer {
 pub(super) struct Agents {
     http: reqwest::Client,
     urls: Vec<Url>,
-    settings: Settings,
+    settings: CheckedConfig,
     /// Nothing is wanted of before. It stays the same: MediaMTX has a span that began earlier begin there, and by that it is known.
     since: UnixMillis,
 }
 
 impl Agents {
     /// `place` is when the frame was taken that the first wanted one follows.
-    pub(super) fn new(settings: &Settings, http: reqwest::Client, place: Duration) -> Self {
+    pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
         let urls = in_own_order(settings).into_iter().collect();
         let since = UnixMillis(place.saturating_sub(MARGIN).as_millis() as u64);
         Self { http, urls, settings: settings.clone(), since }

@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use mtxfleet_wire::{NodeId, RecordingsView};
 
-use super::piece::{Cursor, Piece, Seen};
+use super::piece::{Cursor, Piece, PieceFrame};
 use crate::resume::alignment::{Clocks, Mark, offset};
-use crate::resume::{Entry, Known, Need, ROUNDING, TAIL, repeating, shifted, zero};
+use crate::resume::{Entry, HandedOver, Need, ROUNDING, TAIL, repeating, shifted, zero};
 use reading::Reading;
 
 /// Rests before it is searched again: half a second.
@@ -45,7 +45,7 @@ const CLOCKS_APART: f64 = 2.0 * DRIFT.as_secs() as f64;
 
 /// Why something was not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum ReadFailure {
     /// The agent has no room just now.
     Busy,
     /// The agent could not be reached, or broke off.
@@ -80,8 +80,8 @@ struct Candidate {
     waits: bool,
     looked: bool,
     /// Where it would be entered behind a hole, and the frame that was sought when this was found.
-    behind: Option<(Cursor, Seen)>,
-    sought: Option<Known>,
+    behind: Option<(Cursor, PieceFrame)>,
+    sought: Option<HandedOver>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -306,10 +306,10 @@ impl Log {
     }
 
     /// The frames of a piece, as far as it has got.
-    pub(crate) fn looked(&mut self, agent: usize, piece: &Piece, seen: &[Seen]) {
+    pub(crate) fn looked(&mut self, agent: usize, piece: &Piece, seen: &[PieceFrame]) {
         let tail = &self.need.tail;
         let Some(last) = tail.last() else { return };
-        let ours: Vec<Mark> = tail.iter().map(Known::mark).collect();
+        let ours: Vec<Mark> = tail.iter().map(HandedOver::mark).collect();
         let theirs: Vec<Mark> = seen.iter().map(|seen| seen.mark).collect();
         let by_clock = seen.iter().min_by_key(|seen| piece.here(seen.wall).abs_diff(last.wall));
         let rate = f64::from(self.clock_rate);
@@ -332,10 +332,10 @@ impl Log {
             offset(&once(&ours), &once(&theirs), clocks, rounding)
         });
         let found = found.and_then(|found| {
-            let same = |seen: &Seen, known: &Known| {
+            let same = |seen: &PieceFrame, known: &HandedOver| {
                 known.hash == seen.mark.hash && (seen.mark.time + found.ticks).abs_diff(known.time) <= rounding as u64
             };
-            let known = |seen: &Seen| tail.iter().rev().find(|known| same(seen, known));
+            let known = |seen: &PieceFrame| tail.iter().rev().find(|known| same(seen, known));
             seen.iter().enumerate().rev().find_map(|(at, seen)| Some((at, found.ticks, known(seen)?.wall)))
         });
         // A camera that plays a clip again and again has the same frames in old pieces. Where clocks agree they tell these apart.
@@ -442,7 +442,8 @@ impl Log {
             let zero = zero(self.need.tail.iter().map(|known| (known.time, known.wall)), rate);
             let time = zero + (shifted(first.wall, -clock_ahead).as_secs_f64() * rate) as i64;
             // Some stamps are hours off.
-            let is_sane = |known: &&Known| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
+            let is_sane =
+                |known: &&HandedOver| known.time <= time + i64::from(self.clock_rate) * DRIFT.as_secs() as i64 * 2;
             let last = self.need.tail.iter().filter(is_sane).map(|known| known.time).max();
             time.max(last.map_or(i64::MIN, |last| last + 1)) - first.mark.time
         });
@@ -459,7 +460,7 @@ impl Log {
         reading.passed(mark, wall);
         let time = mark.time + reading.entry.offset;
         let tail = &mut self.need.tail;
-        tail.push(Known { hash: mark.hash, time, wall: shifted(wall, -reading.entry.clock_ahead) });
+        tail.push(HandedOver { hash: mark.hash, time, wall: shifted(wall, -reading.entry.clock_ahead) });
         tail.drain(..tail.len().saturating_sub(TAIL));
     }
 
@@ -484,8 +485,8 @@ impl Log {
 
     /// What was asked last was not answered: another agent may reach what this one does not. True: nobody else shows this piece, which is
     /// asked for again after a pause.
-    pub(crate) fn failed(&mut self, ask: &Ask, trouble: Trouble) -> bool {
-        let is_busy = trouble == Trouble::Busy;
+    pub(crate) fn failed(&mut self, ask: &Ask, trouble: ReadFailure) -> bool {
+        let is_busy = trouble == ReadFailure::Busy;
         match (ask, &mut self.reading) {
             (Ask::List(agent), _) => {
                 let next = (agent + 1) % self.agents;
@@ -508,7 +509,7 @@ impl Log {
             (Ask::Read(..), Some(reading)) => {
                 reading.failed(trouble, self.agents);
                 self.failures += 1;
-                if trouble == Trouble::Slow {
+                if trouble == ReadFailure::Slow {
                     // Its camera may be at another node by now. To ask every agent would take as long each time.
                     self.search();
                     self.unasked.truncate(1);

@@ -26,7 +26,7 @@ pub(crate) struct Piece {
 
 /// A frame of a piece, as looking into it shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Seen {
+pub(crate) struct PieceFrame {
     pub mark: Mark,
     pub keyframe: bool,
     /// By the node's clock.
@@ -133,7 +133,7 @@ fn surely_ahead(now: Duration, asked: Duration, came: Duration) -> i64 {
 
 impl Cursor {
     /// What comes from the part of frame `begin` on, of which frame `next` is the first behind the place.
-    pub(crate) fn new(agent: usize, piece: &Piece, seen: &[Seen], begin: usize, next: usize) -> Self {
+    pub(crate) fn new(agent: usize, piece: &Piece, seen: &[PieceFrame], begin: usize, next: usize) -> Self {
         let from = seen.get(begin).map_or(0, |seen| seen.at);
         let first = seen.iter().position(|seen| seen.at == from).unwrap_or(0);
         let before = next.checked_sub(1).and_then(|before| seen.get(before));

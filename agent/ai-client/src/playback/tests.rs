@@ -5,7 +5,7 @@ use axum::routing::get;
 
 use super::*;
 use crate::config::StreamConfig;
-use crate::resume::Known;
+use crate::resume::HandedOver;
 
 /// Nobody has the stream, but for a node that is dead and may.
 const LISTED: &str = r#"{"stream":"cam1","spans":[],"unanswered":[{"node":"i1","why":"it is dead"}]}"#;
@@ -24,8 +24,8 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
     let agent = format!("http://{}", listener.local_addr().expect("bound"));
     tokio::spawn(async move { axum::serve(listener, axum::Router::new().route("/v1/recordings/cam1", list)).await });
     let config = StreamConfig { agents: vec![agent], ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-    let settings = Settings::try_from(config).expect("valid");
-    let last = Known { hash: 1, time: 0, wall: wall_now().saturating_sub(Duration::from_secs(90)) };
+    let settings = CheckedConfig::try_from(config).expect("valid");
+    let last = HandedOver { hash: 1, time: 0, wall: wall_now().saturating_sub(Duration::from_secs(90)) };
     for in_vain in [false, true] {
         let need = Need { filling: 1, tail: vec![last], repeating: Vec::new(), fresh_decoder: false, waits: true };
         let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain };
@@ -62,8 +62,8 @@ async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
     let agents = vec![format!("http://{}", listener.local_addr().expect("bound"))];
     tokio::spawn(async move { axum::serve(listener, agent).await });
     let config = StreamConfig { agents, ..StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab") };
-    let settings = Settings::try_from(config).expect("valid");
-    let tail = vec![Known { hash: 1, time: 0, wall }];
+    let settings = CheckedConfig::try_from(config).expect("valid");
+    let tail = vec![HandedOver { hash: 1, time: 0, wall }];
     let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
     let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain: false };
     let mut reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);

@@ -7,14 +7,14 @@ use crate::frame::Discontinuity;
 
 /// A frame that was handed over, as far as it is needed to find its place again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct HandedOver {
     pub hash: u64,
     pub time: i64,
     /// When it was taken, since 1970, as far as this machine knows: as reported, or when it was read.
     pub wall: Duration,
 }
 
-impl Known {
+impl HandedOver {
     pub(crate) const fn mark(&self) -> Mark {
         Mark { hash: self.hash, time: self.time }
     }
@@ -60,12 +60,12 @@ impl<T> Recorded<T> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Out<T> {
     Live {
-        known: Known,
+        known: HandedOver,
         frame: T,
     },
     /// `wall` is by the recording node's clock.
     Recorded {
-        known: Known,
+        known: HandedOver,
         wall: Duration,
         decode_only: bool,
         frame: T,
@@ -79,7 +79,7 @@ pub(crate) struct Need {
     /// Which of the places where frames are missing.
     pub filling: u64,
     /// The frames handed over last, oldest first; never none.
-    pub tail: Vec<Known>,
+    pub tail: Vec<HandedOver>,
     /// Pictures of those that have come before: they tell no place.
     pub repeating: Vec<u64>,
     /// A decoder has to be brought to the place first.

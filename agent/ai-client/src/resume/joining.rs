@@ -7,7 +7,7 @@ use mtxfleet_stitch::unevenness;
 
 use super::alignment::{Clocks, Mark, Offset, offset, only_offset};
 use super::take::ticks;
-use super::{COMPARED, Filling, Held, Known, Live, Located, Out, PICTURES, Splice, TAIL, Undecided, steps, zero};
+use super::{COMPARED, Filling, HandedOver, Held, Live, Located, Out, PICTURES, Splice, TAIL, Undecided, steps, zero};
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
 /// Frames of content that came once that prove where live frames with times of their own belong.
@@ -209,7 +209,7 @@ impl<T> Splice<T> {
 
     /// Held frames that came while nothing was recorded, between two losses of all legs: no recorded one will ever equal them. Only the
     /// camera's own clock says that they come first, or those that the recording was placed by. False where they do not.
-    fn give_live_before(&mut self, next: Known) -> bool {
+    fn give_live_before(&mut self, next: HandedOver) -> bool {
         let Some(filling) = &self.filling else { return false };
         let (gap, frames) = (filling.gap, filling.frames);
         let mut times: Vec<i64> = self.waiting().map(|live| live.time + self.shift).collect();

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use super::Known;
+use super::HandedOver;
 
 /// Ticks between a recording's frames in decode order, as the last ones came.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Steps {
 
     /// Whether frames are missing before the newest one. At the start of a recording with B-frames MediaMTX makes steps of
     /// up to 1.65 intervals; one lost frame makes 2.
-    pub(super) fn show_hole(&self, tail: &VecDeque<Known>) -> bool {
+    pub(super) fn show_hole(&self, tail: &VecDeque<HandedOver>) -> bool {
         let [before, step, after] = [self.before, self.step, self.after].map(|step| step as f64);
         // Of a camera whose frames come unevenly, one of the longer distances.
         let distances = distances(tail);
@@ -38,19 +38,19 @@ impl Steps {
 }
 
 /// Whether a frame with this time can be the one that follows the last.
-pub(super) fn adjoins(tail: &VecDeque<Known>, time: i64) -> bool {
+pub(super) fn adjoins(tail: &VecDeque<HandedOver>, time: i64) -> bool {
     let last = tail.back().map_or(time, |last| last.time);
     (1..=usual(tail) * 7 / 4).contains(&(time - last))
 }
 
 /// Ticks between two pictures, one of the longer distances; 0 before the second one.
-pub(super) fn usual(tail: &VecDeque<Known>) -> i64 {
+pub(super) fn usual(tail: &VecDeque<HandedOver>) -> i64 {
     let distances = distances(tail);
     distances.get(distances.len() * 4 / 5).copied().unwrap_or(0)
 }
 
 /// Ticks between two pictures as they are shown, the shortest first.
-fn distances(tail: &VecDeque<Known>) -> Vec<i64> {
+fn distances(tail: &VecDeque<HandedOver>) -> Vec<i64> {
     let mut times: Vec<i64> = tail.iter().map(|known| known.time).collect();
     times.sort_unstable();
     let mut distances: Vec<i64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::steps::Steps;
-use super::{Entry, Known, Located, Out, Recorded, Splice, shifted};
+use super::{Entry, HandedOver, Located, Out, Recorded, Splice, shifted};
 
 #[derive(Debug)]
 pub(super) struct Take {
@@ -34,8 +34,9 @@ impl<T> Splice<T> {
             take.steps.push(unit.decoded, unit.lasts);
         }
         let (wall, time) = (shifted(unit.wall, -take.entry.clock_ahead), unit.ticks + take.entry.offset);
-        let known = Known { hash: unit.hash, time, wall };
-        let same = |other: &Known| other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64;
+        let known = HandedOver { hash: unit.hash, time, wall };
+        let same =
+            |other: &HandedOver| other.hash == known.hash && other.time.abs_diff(known.time) <= self.rounding as u64;
         if unit.lead || self.tail.iter().chain(filling.ahead.iter().map(|ahead| &ahead.known)).any(same) {
             take.decodable |= unit.keyframe;
             if filling.fresh_decoder && take.decodable {

@@ -16,8 +16,8 @@ fn wall(n: u64) -> Duration {
     Duration::from_millis(1_000_000 + 40 * n)
 }
 
-fn known(n: u64) -> Known {
-    Known { hash: hash(n), time: 3600 * n as i64, wall: wall(n) }
+fn known(n: u64) -> HandedOver {
+    HandedOver { hash: hash(n), time: 3600 * n as i64, wall: wall(n) }
 }
 
 fn live(n: u64, offset: i64) -> Live<u64> {
@@ -57,8 +57,8 @@ fn drained(splice: &mut Line) -> Vec<Option<u64>> {
     let mut found = Vec::new();
     while let Some(out) = splice.poll() {
         match out {
-            Out::Live { known: Known { time, .. }, frame }
-            | Out::Recorded { known: Known { time, .. }, frame, decode_only: false, .. } => {
+            Out::Live { known: HandedOver { time, .. }, frame }
+            | Out::Recorded { known: HandedOver { time, .. }, frame, decode_only: false, .. } => {
                 assert!((time - 3600 * frame as i64).abs() <= 4, "frame {frame} has time {time}");
                 found.push(Some(frame));
             }

@@ -127,19 +127,19 @@ impl Candidate {
 }
 
 /// Where each content stands in the output, and how often on the leg.
-struct Seen {
+struct Occurrences {
     output: HashMap<u64, Vec<usize>>,
     leg: HashMap<u64, usize>,
 }
 
-impl Seen {
+impl Occurrences {
     fn telling(&self, hash: u64) -> bool {
         self.output.get(&hash).is_some_and(|places| places.len() == 1) && self.leg.get(&hash) == Some(&1)
     }
 }
 
 fn candidates(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool) -> HashMap<i64, Candidate> {
-    let mut seen = Seen { output: HashMap::new(), leg: HashMap::new() };
+    let mut seen = Occurrences { output: HashMap::new(), leg: HashMap::new() };
     for (at, hash) in output.iter().enumerate().filter_map(|(at, mark)| Some((at, mark.hash?))) {
         seen.output.entry(hash).or_default().push(at);
     }
@@ -162,7 +162,7 @@ fn candidates(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bool
 fn follow_run(
     (output, theirs): (&[Mark], usize),
     (leg, ours): (&[Mark], usize),
-    seen: &Seen,
+    seen: &Occurrences,
     candidates: &mut HashMap<i64, Candidate>,
 ) {
     let time = output[theirs].time - leg[ours].time;

@@ -18,7 +18,7 @@ use crate::payload;
 use crate::types::{Codec, Counters, DiscontinuityKind, LegKey, RtpPacket, StitchConfig};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum LegState {
     Searching,
     Aligned(Offsets),
     Retired,
@@ -27,7 +27,7 @@ pub(crate) enum Place {
 #[derive(Debug)]
 pub(crate) struct LegTrack {
     pub(crate) key: LegKey,
-    pub(crate) place: Place,
+    pub(crate) place: LegState,
     /// The connection is gone; kept as long as it holds units that may be needed.
     pub(crate) closed: bool,
     pub(crate) assembler: Assembler,
@@ -51,7 +51,7 @@ impl LegTrack {
     pub(crate) fn new(key: LegKey, codec: Codec, config: &StitchConfig, now: Duration) -> Self {
         Self {
             key,
-            place: Place::Searching,
+            place: LegState::Searching,
             closed: false,
             assembler: Assembler::new(codec, config.max_buffered_bytes),
             queue: VecDeque::new(),
@@ -85,7 +85,7 @@ impl LegTrack {
 
     pub(crate) fn offsets(&self) -> Option<Offsets> {
         match self.place {
-            Place::Aligned(offsets) => Some(offsets),
+            LegState::Aligned(offsets) => Some(offsets),
             _ => None,
         }
     }
@@ -102,13 +102,13 @@ impl LegTrack {
     }
 
     pub(crate) fn retire(&mut self) {
-        self.place = Place::Retired;
+        self.place = LegState::Retired;
         self.clear();
     }
 
     /// The search begins anew, when the output that it was aligned or compared to ended.
     pub(crate) fn search_again(&mut self) {
-        self.place = Place::Searching;
+        self.place = LegState::Searching;
         self.searching_since = None;
         self.met = None;
         self.placed = None;
@@ -135,7 +135,7 @@ impl LegTrack {
     }
 
     pub(crate) fn align(&mut self, offsets: Offsets, history: &History, counters: &mut Counters) {
-        self.place = Place::Aligned(offsets);
+        self.place = LegState::Aligned(offsets);
         self.searching_since = None;
         self.drop_emitted(history, self.queue.len(), counters);
     }
@@ -212,7 +212,7 @@ impl LegTrack {
     /// `unit` of this leg is the emitted unit at `index`: the sequence offset is read off it again.
     fn meet(&mut self, index: u64, unit: &Unit, history: &History) {
         self.met = Some(index);
-        if let (Place::Aligned(offsets), Some(emitted)) = (&mut self.place, history.get(index)) {
+        if let (LegState::Aligned(offsets), Some(emitted)) = (&mut self.place, history.get(index)) {
             let seq = emitted.last_seq - unit.last_seq;
             offsets.seq_steady &= seq == offsets.seq;
             offsets.seq = seq;

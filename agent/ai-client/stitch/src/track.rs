@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::alignment::{self, Mark, Offsets, Search};
 use crate::assembler::{Habits, Joining, Unit};
 use crate::history::{Emitted, History};
-use crate::leg::{LegTrack, Place};
+use crate::leg::{LegState, LegTrack};
 use crate::payload;
 use crate::stitch::Sink;
 use crate::types::{
@@ -73,13 +73,13 @@ impl Track {
     fn units_came(&mut self, now: Duration, at: usize, units: usize, sink: &mut Sink) {
         let leg = &mut self.legs[at];
         match leg.place {
-            Place::Retired => leg.clear(),
-            Place::Searching => {
+            LegState::Retired => leg.clear(),
+            LegState::Searching => {
                 leg.searching_since.get_or_insert(now);
                 sink.counters.overflow_dropped += leg.bound(self.limits.max_buffered_bytes, self.limits.history);
                 self.search(at, sink);
             }
-            Place::Aligned(_) => {
+            LegState::Aligned(_) => {
                 if !leg.goes_on_from(&self.history) {
                     leg.drop_emitted(&self.history, units, sink.counters);
                 }
@@ -166,7 +166,7 @@ impl Track {
             (None, Some(expected)) => expected,
             _ => unit.first_seq + offsets.seq,
         };
-        leg.place = Place::Aligned(Offsets {
+        leg.place = LegState::Aligned(Offsets {
             seq: first_seq - unit.first_seq,
             seq_steady: offsets.seq_steady || alone,
             ..offsets
@@ -177,7 +177,8 @@ impl Track {
         let last_seq = first_seq + (unit.last_seq - unit.first_seq);
         let received = unit.received;
         // Other legs bring it too, and know it by its content.
-        let is_compared = self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != Place::Retired);
+        let is_compared =
+            self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != LegState::Retired);
         let codec = self.config.codec;
         let hash = is_compared.then(|| unit.hash.unwrap_or_else(|| payload::content_hash(codec, &unit.packets)));
         let joined = break_before.is_none();
@@ -199,8 +200,8 @@ impl Track {
         }));
         for other in (0..self.legs.len()).filter(|other| *other != at) {
             match self.legs[other].place {
-                Place::Aligned(_) => self.legs[other].drop_just_emitted(&self.history, sink.counters),
-                Place::Searching if !self.legs[other].queue.is_empty() => {
+                LegState::Aligned(_) => self.legs[other].drop_just_emitted(&self.history, sink.counters),
+                LegState::Searching if !self.legs[other].queue.is_empty() => {
                     self.search(other, sink);
                 }
                 _ => {}
@@ -270,7 +271,7 @@ impl Track {
     fn adopt(&mut self, now: Duration, sink: &mut Sink) -> bool {
         for at in 0..self.legs.len() {
             let leg = &self.legs[at];
-            if leg.place != Place::Searching || leg.queue.is_empty() || leg.closed {
+            if leg.place != LegState::Searching || leg.queue.is_empty() || leg.closed {
                 continue;
             }
             let others_ended = self.legs.iter().all(|other| {
@@ -371,10 +372,10 @@ impl Track {
         let time = if same_time { 0 } else { newest.max(end_time) + ((elapsed * clock) as i64).max(1) - front.time };
         for leg in self.legs.iter_mut().filter(|leg| leg.key != key) {
             // An older one that had no place yet may bring the same as this one.
-            if leg.key < key && leg.place != Place::Searching { leg.retire() } else { leg.search_again() }
+            if leg.key < key && leg.place != LegState::Searching { leg.retire() } else { leg.search_again() }
         }
         let leg = &mut self.legs[at];
-        leg.place = Place::Aligned(Offsets { time, seq: 0, seq_steady: true });
+        leg.place = LegState::Aligned(Offsets { time, seq: 0, seq_steady: true });
         leg.searching_since = None;
         self.emit(at, Some((DiscontinuityKind::UnprovenSwitch, None)), sink);
         true
@@ -386,7 +387,7 @@ impl Track {
         let Some(since) = self.legs.iter().filter(past).filter_map(|leg| Some(leg.front()?.0.received)).min() else {
             return false;
         };
-        let others = self.legs.iter().any(|leg| !leg.closed && leg.front().is_none() && leg.place != Place::Retired);
+        let others = self.legs.iter().any(|leg| !leg.closed && leg.front().is_none() && leg.place != LegState::Retired);
         if others && now.saturating_sub(since) < self.limits.straggler_wait {
             return false;
         }

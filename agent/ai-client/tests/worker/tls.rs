@@ -202,9 +202,9 @@ async fn through_tls_a_worker_moves_without_loss_and_what_is_not_trusted_is_a_cl
     let trusted = |certificate: &str| std::fs::copy(scene.logs.path().join(certificate), &file);
     trusted("server.crt")?;
     let tls = Tls::new(&Trust::Authorities(file.clone()), &host).map_err(anyhow::Error::msg)?;
-    ensure!(tls.door(&host, scene.nodes[0].port()).await.is_err(), "nobody vouches for it");
+    ensure!(tls.tunnel(&host, scene.nodes[0].port()).await.is_err(), "nobody vouches for it");
     trusted("ca.crt")?;
-    tls.door(&host, scene.nodes[0].port()).await.context("its authority came while the program ran")?;
+    tls.tunnel(&host, scene.nodes[0].port()).await.context("its authority came while the program ran")?;
 
     // MediaMTX waits some seconds before it refuses a password.
     let refusal = async |config: StreamConfig| -> Result<String> {

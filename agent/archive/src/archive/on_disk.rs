@@ -40,13 +40,13 @@ struct Folder {
     /// When it had changed last, and when it was listed; `None`: it has to be listed again.
     listed: Option<(UnixMillis, UnixMillis)>,
     folders: Vec<PathBuf>,
-    files: HashMap<OsString, Known>,
+    files: HashMap<OsString, SegmentFile>,
     /// Those that may be written yet.
     open: Vec<OsString>,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Known {
+pub(super) struct SegmentFile {
     pub(super) written: UnixMillis,
     size: u64,
     /// As it is now, it is in the archive.
@@ -111,12 +111,16 @@ impl OnDisk {
     }
 
     /// The oldest first.
-    pub(super) fn files(&self, of: impl Fn(&StreamName) -> bool, is_wanted: impl Fn(&Known) -> bool) -> Vec<Recorded> {
+    pub(super) fn files(
+        &self,
+        of: impl Fn(&StreamName) -> bool,
+        is_wanted: impl Fn(&SegmentFile) -> bool,
+    ) -> Vec<Recorded> {
         let mut found = Vec::new();
         for (path, folder) in &self.folders {
             let Some(stream) = folder.stream.as_ref().filter(|stream| of(stream)) else { continue };
             let wanted = folder.files.iter().filter(|(_, file)| is_wanted(file));
-            found.extend(wanted.map(|(name, &Known { written, size, is_saved })| Recorded {
+            found.extend(wanted.map(|(name, &SegmentFile { written, size, is_saved })| Recorded {
                 written,
                 path: path.join(name),
                 stream: stream.clone(),
@@ -128,7 +132,7 @@ impl OnDisk {
         found
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Known> {
+    pub(super) fn all(&self) -> impl Iterator<Item = &SegmentFile> {
         self.folders.values().flat_map(|folder| folder.files.values())
     }
 
@@ -191,7 +195,7 @@ impl Folder {
             let Ok(about) = fs::symlink_metadata(path.join(name)) else { continue };
             let (written, size) = (modified(&about), about.len());
             let is_saved = self.files.get(name).is_some_and(|known| known.is_saved && known.size == size);
-            self.files.insert(name.clone(), Known { written, size, is_saved });
+            self.files.insert(name.clone(), SegmentFile { written, size, is_saved });
         }
         let written = |name: &OsString| self.files.get(name).map(|file| file.written);
         let newest = self.open.iter().max_by_key(|name| written(name)).cloned();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_aws::{Aws, Place, Settings};
+use mtxfleet_aws::{Aws, AwsSettings, Registration};
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, InstanceState};
 use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
 use mtxfleet_wire::{InstanceId, Role, UnixMillis};
@@ -380,7 +380,7 @@ async fn a_drained_machine_that_its_group_keeps_after_a_hook_was_given_up_is_end
 
 /// An agent of the other role on the same machine.
 fn of_ingestion(held: &Held) -> Aws {
-    Aws::new(Settings { role: Role::Ingestion, ..held.aws.settings().clone() }, held.cloud.metadata())
+    Aws::new(AwsSettings { role: Role::Ingestion, ..held.aws.settings().clone() }, held.cloud.metadata())
 }
 
 fn end_dead() -> CloudCall {
@@ -458,11 +458,11 @@ async fn a_place_in_a_target_group_is_taken_and_given_back() {
     let groups = aws.target_groups().await.expect("one");
     assert_eq!((groups.len(), groups[0].name.as_str(), groups[0].lags), (1, "rtsp", true));
     for (health, place) in [
-        ("<State>healthy</State>", Place::Registered),
-        ("<State>initial</State>", Place::Registered),
-        ("<State>unused</State><Reason>Target.NotInUse</Reason>", Place::Registered),
-        ("<State>draining</State>", Place::Draining),
-        ("<State>unused</State><Reason>Target.NotRegistered</Reason>", Place::Absent),
+        ("<State>healthy</State>", Registration::Registered),
+        ("<State>initial</State>", Registration::Registered),
+        ("<State>unused</State><Reason>Target.NotInUse</Reason>", Registration::Registered),
+        ("<State>draining</State>", Registration::Draining),
+        ("<State>unused</State><Reason>Target.NotRegistered</Reason>", Registration::Absent),
     ] {
         let described = format!(
             "<TargetHealthDescriptions><member><Target><Id>i-1</Id></Target><TargetHealth>{health}</TargetHealth></member>
@@ -472,7 +472,7 @@ async fn a_place_in_a_target_group_is_taken_and_given_back() {
         assert_eq!(aws.place(&groups[0]).await, Ok(place), "{health}");
     }
     cloud.answer("DescribeTargetHealth", 400, &error("InvalidTarget", "not registered"));
-    assert_eq!(aws.place(&groups[0]).await, Ok(Place::Absent));
+    assert_eq!(aws.place(&groups[0]).await, Ok(Registration::Absent));
     assert_eq!((aws.register(&groups[0]).await, aws.deregister(&groups[0]).await), (Ok(()), Ok(())));
     let call = cloud.told().calls.pop().expect("a call");
     assert_eq!((call["Action"].as_str(), call["Targets.member.1.Id"].as_str()), ("DeregisterTargets", "i-1"));

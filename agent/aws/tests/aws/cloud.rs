@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
-use mtxfleet_aws::{Aws, Endpoints, Machine, Metadata, Settings};
+use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Machine, Metadata};
 use mtxfleet_wire::{Role, UnixMillis};
 use url::Url;
 use url::form_urlencoded::parse;
@@ -87,7 +87,7 @@ impl Cloud {
         let metadata = self.metadata();
         let url = || Some(self.url.clone());
         let endpoints = Endpoints { metadata: url(), autoscaling: url(), elb: url(), others: url() };
-        let settings = Settings {
+        let settings = AwsSettings {
             endpoints: endpoints.resolve().expect("all on this machine"),
             cluster: "prod".parse().expect("valid"),
             role: Role::Distribution,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mtxfleet_publish::{Node, Publishing, Settings};
+use mtxfleet_publish::{Node, PublishSettings, Publishing};
 use mtxfleet_wire::Role;
 use tokio::sync::watch;
 
@@ -24,7 +24,7 @@ pub(super) fn hold(gate: &Gate, max_cameras: usize) -> Arc<Publishing> {
             });
         }
     });
-    Publishing::new(Settings {
+    Publishing::new(PublishSettings {
         nodes: told,
         send_proxy: nodes.send_proxy,
         max_cameras,

@@ -46,7 +46,7 @@ pub(super) struct Node {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Usage {
     failed: HashMap<SocketAddr, Instant>,
     /// Connections that were passed on, by node.
     held: HashMap<SocketAddr, usize>,
@@ -58,14 +58,14 @@ pub(super) struct Nodes {
     name: String,
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<Usage>>,
     /// Nodes are told the clients' addresses.
     pub(super) send_proxy: bool,
 }
 
 /// A connection that counts at its node.
 #[derive(Debug)]
-pub(super) struct Held(Arc<Mutex<Seen>>, SocketAddr);
+pub(super) struct Held(Arc<Mutex<Usage>>, SocketAddr);
 
 impl Drop for Held {
     fn drop(&mut self) {
@@ -97,7 +97,7 @@ impl Nodes {
     /// Hears the agents for ever. Begins with what `mtxfleet balancer` wrote down.
     pub(super) async fn follow(&self, mut agents: Agents, named: usize, dir: &Path) {
         let known = std::fs::read_to_string(dir.join("known.json")).unwrap_or_default();
-        let known: crate::balancer::Known = serde_json::from_str(&known).unwrap_or_default();
+        let known: crate::balancer::SavedFleet = serde_json::from_str(&known).unwrap_or_default();
         let (mut fleet, began) = (known.fleet.after_start(named), Instant::now());
         let mut said = HashMap::new();
         self.tell(&fleet, &said);
@@ -234,7 +234,7 @@ impl Nodes {
     }
 }
 
-fn lock(seen: &Mutex<Seen>) -> MutexGuard<'_, Seen> {
+fn lock(seen: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
     seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -35,7 +35,7 @@ pub struct Bind {
 
 /// What the process is given on its standard input.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct RtspSettings {
     /// Of this balancer: its streams are read as worker `NAME.STREAM`.
     pub name: String,
     pub agents: Vec<String>,
@@ -52,7 +52,7 @@ pub struct Settings {
     pub program: String,
 }
 
-impl Settings {
+impl RtspSettings {
     /// With no address to listen at.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ impl Settings {
 pub struct Process {
     program: PathBuf,
     dir: PathBuf,
-    settings: Settings,
+    settings: RtspSettings,
     child: Option<Child>,
     started: Option<Instant>,
     /// It was seen at work.
@@ -91,7 +91,7 @@ pub struct Process {
 }
 
 impl Process {
-    pub fn new(program: PathBuf, dir: &Path, settings: Settings) -> Self {
+    pub fn new(program: PathBuf, dir: &Path, settings: RtspSettings) -> Self {
         Self { program, dir: dir.to_owned(), settings, child: None, started: None, has_run: false }
     }
 

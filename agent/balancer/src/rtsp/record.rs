@@ -8,12 +8,12 @@ use mtxfleet_publish::Publishing;
 use mtxfleet_wire::{BalancerRecord, StreamName, ToldRecords, text_of};
 
 use super::gate::Gate;
-use super::process::Settings;
+use super::process::RtspSettings;
 
 const EVERY: Duration = Duration::from_secs(2);
 
 pub(super) struct Teller<'a> {
-    settings: &'a Settings,
+    settings: &'a RtspSettings,
     gate: &'a Gate,
     publishing: &'a Publishing,
     client: reqwest::Client,
@@ -23,7 +23,7 @@ pub(super) struct Teller<'a> {
 
 impl<'a> Teller<'a> {
     pub(super) fn new(
-        settings: &'a Settings,
+        settings: &'a RtspSettings,
         gate: &'a Gate,
         publishing: &'a Publishing,
         agents: &str,

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 use super::cameras;
 use super::gate::{Client, Counted, Gate};
 use super::nodes::Nodes;
-use super::process::{Bind, Settings, Who};
+use super::process::{Bind, RtspSettings, Who};
 use super::record::Teller;
 use super::succession::{self, Calls};
 use super::tls::Certificate;
@@ -60,7 +60,7 @@ struct Server {
 ///
 /// # Errors
 /// When it cannot listen, or has no certificate to show.
-pub async fn run(settings: Settings, dir: &Path) -> io::Result<()> {
+pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy));
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, named, folder) = (Arc::clone(&nodes), settings.agents.len(), dir.to_owned());
@@ -200,7 +200,7 @@ impl Server {
 
 /// How a stream is read from the fleet: as a worker that every drain waits for.
 fn upstream(
-    settings: &Settings,
+    settings: &RtspSettings,
     nodes: &Arc<Nodes>,
     viewers: &Arc<Viewers>,
     url: String,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_door};
+use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_tunnel};
 use mtxfleet_connection::node::{self, Way};
 use mtxfleet_wire::StreamName;
 use serde::{Deserialize, Serialize};
@@ -138,7 +138,7 @@ impl Upstream {
             (node, access)
         };
         let pass =
-            |rtsp: String| Pass { rtsp, is_door: false, login: access.credentials(), query: access.query.clone() };
+            |rtsp: String| Pass { rtsp, is_tunnel: false, login: access.credentials(), query: access.query.clone() };
         // An order has the name that a node says of itself.
         let address = match node.parse() {
             Ok(address) => Some(address),
@@ -147,8 +147,8 @@ impl Upstream {
         let (way, told) = (nodes.way_to(address)?, nodes.told(access.client));
         let Some(address) = address.filter(|_| way != Way::Plain || told.is_some()) else { return Ok(pass(node)) };
         let server = node::open(address, &way, told).await;
-        let door = open_door(server.inspect_err(|_| nodes.failed(address))?).await?;
-        Ok(Pass { is_door: true, ..pass(door.to_string()) })
+        let tunnel = open_tunnel(server.inspect_err(|_| nodes.failed(address))?).await?;
+        Ok(Pass { is_tunnel: true, ..pass(tunnel.to_string()) })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
@@ -169,7 +169,7 @@ impl Entrance for Upstream {
     fn viewer(&self) -> Option<(Pass, IpAddr)> {
         let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
         Some((
-            Pass { rtsp: String::new(), is_door: false, login: access.credentials(), query: access.query },
+            Pass { rtsp: String::new(), is_tunnel: false, login: access.credentials(), query: access.query },
             access.client.ip(),
         ))
     }

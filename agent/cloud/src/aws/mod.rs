@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use mtxfleet_aws::{Aws, Endpoints, Metadata, Settings};
+use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Metadata};
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
 use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
 use mtxfleet_node::effect::BalancerWord;
@@ -104,7 +104,7 @@ pub(super) fn aws(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyho
         Endpoints { metadata: metadata_url, autoscaling: autoscaling_url, elb: elb_url, others: None }.resolve()?;
     let metadata = Metadata::new(&endpoints)?;
     let Machine { instance, region, zone, address, group, .. } = machine;
-    let settings = Settings {
+    let settings = AwsSettings {
         endpoints,
         cluster: cluster.clone(),
         role,
@@ -134,7 +134,7 @@ async fn this_machine() -> anyhow::Result<Aws> {
     let metadata = Metadata::new(&endpoints)?;
     let machine = outlook::soon(COMMANDS_WAIT, async || mtxfleet_aws::Machine::ask(&metadata).await).await?;
     let (cluster, role, target_groups) = ("none".parse()?, Role::Distribution, Vec::new());
-    let settings = Settings { endpoints, cluster, role, machine, target_groups, wall: Clock::wall };
+    let settings = AwsSettings { endpoints, cluster, role, machine, target_groups, wall: Clock::wall };
     Ok(Aws::new(settings, metadata))
 }
 

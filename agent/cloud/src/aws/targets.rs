@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_aws::{Aws, Place, TargetGroup};
+use mtxfleet_aws::{Aws, Registration, TargetGroup};
 use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_node::effect::BalancerWord;
 use mtxfleet_node::event::Event;
@@ -175,7 +175,7 @@ impl Target {
         if serves && self.is_in {
             return Ok(true);
         }
-        let is_there = aws.place(&self.group).await? == Place::Registered;
+        let is_there = aws.place(&self.group).await? == Registration::Registered;
         // Whoever is taken out may come back before the next look.
         self.is_in = serves && is_there;
         self.out_since = if is_there { None } else { self.out_since.or_else(|| Some(Instant::now())) };

@@ -7,10 +7,10 @@ use mtxfleet_wire::{HandOverRecord, MoveReason};
 use proptest::prelude::*;
 
 use super::cameras::{NODES, OWNER, World, id, patience};
-use crate::{Action, Settings};
+use crate::{Action, DrainSettings};
 
-fn settings() -> Settings {
-    Settings { camera_deadline: Duration::from_secs(60), ..Settings::default() }
+fn settings() -> DrainSettings {
+    DrainSettings { camera_deadline: Duration::from_secs(60), ..DrainSettings::default() }
 }
 
 /// Until nothing is on its way any more.

@@ -13,8 +13,8 @@ use proptest::prelude::*;
 
 use super::world::{LOOK_EVERY, candidate};
 use crate::{
-    Action, CameraMove, Drain, IngestionSide, Observation, ObservedCamera, ObservedLeg, Order, Owner, Pull, Reader,
-    Settings,
+    Action, CameraMove, Drain, DrainSettings, IngestionSide, Observation, ObservedCamera, ObservedLeg, Order, Owner,
+    Pull, Reader,
 };
 
 pub(super) fn id<T: std::str::FromStr>(text: &str) -> T {
@@ -85,7 +85,7 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(settings: Settings) -> Self {
+    pub(super) fn new(settings: DrainSettings) -> Self {
         let order = Order {
             drain: id("d1"),
             node: id("ingest-1"),
@@ -120,7 +120,7 @@ impl World {
     }
 
     /// The node stays in service, and hands over what its next owner delivers.
-    pub(super) fn moving_cameras(settings: Settings) -> Self {
+    pub(super) fn moving_cameras(settings: DrainSettings) -> Self {
         let camera_move =
             CameraMove::begin(id("d1"), id("ingest-1"), settings.clone(), Mono(Duration::ZERO), UnixMillis(1_000_000));
         Self { camera_move: Some(camera_move), ..Self::new(settings) }

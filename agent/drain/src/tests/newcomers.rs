@@ -6,7 +6,7 @@ use mtxfleet_wire::{CameraSource, DrainRecord, Mono};
 
 use super::cameras;
 use super::world::{Conduct, World};
-use crate::{Action, Reader, Settings};
+use crate::{Action, DrainSettings, Reader};
 
 const SECOND: Duration = Duration::from_secs(1);
 const SENT_FOR: Duration = Duration::from_secs(120);
@@ -16,7 +16,7 @@ fn people(kind: &str, count: usize) -> Vec<Reader> {
 }
 
 fn world() -> World {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
     world.newcomers_until = Some(Mono(SENT_FOR));
     world
 }
@@ -86,7 +86,7 @@ fn of_a_spot_machine_viewers_are_cut_as_late_as_it_lasts_and_nobody_waits_for_no
 
 #[test]
 fn a_pulled_camera_changes_hands_at_once_and_one_that_publishes_is_cut_after_it() {
-    let world = cameras::World::new(Settings::default()).camera("pulled", CameraSource::Pulled, Some(5));
+    let world = cameras::World::new(DrainSettings::default()).camera("pulled", CameraSource::Pulled, Some(5));
     let mut world = world.camera("pushed", CameraSource::Pushed, Some(5));
     world.newcomers_until = Some(Mono(SENT_FOR));
     let mut cuts = Vec::new();

@@ -5,7 +5,7 @@ use mtxfleet_wire::{LegEnd, LegId, Mono, Phase};
 use proptest::prelude::*;
 
 use super::world::{Conduct, World, candidate};
-use crate::{Action, Reader, Settings};
+use crate::{Action, DrainSettings, Reader};
 
 fn conduct() -> impl Strategy<Value = Conduct> {
     prop_oneof![
@@ -51,7 +51,7 @@ proptest! {
         pollers in prop::collection::vec(0..8u32, 0..3),
         fates in prop::collection::vec(fate(), 0..150),
     ) {
-        let settings = Settings::default();
+        let settings = DrainSettings::default();
         let mut world = World::new(settings.clone());
         for (stream, conduct) in workers {
             world = world.with_worker(&format!("cam{stream}"), conduct);

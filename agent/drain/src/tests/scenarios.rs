@@ -8,7 +8,7 @@ use mtxfleet_wire::{
 
 use super::world::{Conduct, LOOK_EVERY, World, candidate, leg};
 use crate::cameras::CameraProgress;
-use crate::{Action, Archived, Candidate, Observation, Reader, Settings};
+use crate::{Action, Archived, Candidate, DrainSettings, Observation, Reader};
 
 fn viewers(count: usize) -> Vec<Reader> {
     (0..count).map(|n| Reader { session: format!("viewer-{n}"), stream: "cam1".into() }).collect()
@@ -24,7 +24,7 @@ fn phases(world: &World) -> Vec<Phase> {
 
 #[test]
 fn an_idle_node_goes_through_all_five_phases_in_little_time() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     let record = world.run();
     assert_eq!(phases(&world), Phase::ALL);
     assert_eq!(record.outcome, DrainOutcome::Completed);
@@ -33,7 +33,7 @@ fn an_idle_node_goes_through_all_five_phases_in_little_time() {
 
 #[test]
 fn workers_move_and_are_never_disconnected() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .with_worker("cam1", Conduct::Moves { after: 3 })
         .with_worker("cam1", Conduct::Moves { after: 9 });
     let record = world.run();
@@ -44,18 +44,18 @@ fn workers_move_and_are_never_disconnected() {
 
 #[test]
 fn a_worker_that_stays_is_disconnected_at_the_deadline_and_named() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .with_worker("cam1", Conduct::Stays)
         .with_worker("cam1", Conduct::Moves { after: 1 });
     let record = world.run();
     assert_eq!(record.legs[0].how, LegEnd::Disconnected);
     assert_eq!(record.legs[1].how, LegEnd::Moved(NodeId::new("dist-2").ok()));
-    assert!(world.now > Settings::default().worker_deadline);
+    assert!(world.now > DrainSettings::default().worker_deadline);
 }
 
 #[test]
 fn what_a_worker_lost_that_was_cut_off_while_it_moved_is_in_the_record() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Stays);
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Stays);
     while !world.look().iter().any(|action| matches!(action, Action::Disconnect { .. })) {}
     world.look();
     let leg = leg(0, "cam1");
@@ -76,7 +76,7 @@ fn what_a_worker_lost_that_was_cut_off_while_it_moved_is_in_the_record() {
 
 #[test]
 fn a_silent_worker_holds_the_first_phase_for_its_deadline_only() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Silent);
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Silent);
     let record = world.run();
     let first = &record.phases[0];
     assert!(first.timed_out && first.seconds < 3.5, "{first:?}");
@@ -85,7 +85,7 @@ fn a_silent_worker_holds_the_first_phase_for_its_deadline_only() {
 
 #[test]
 fn a_balancer_that_never_polls_ends_the_phase_at_its_deadline_and_is_named() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.pollers.insert("lb-1".into(), 0);
     let record = world.run();
     let second = &record.phases[1];
@@ -95,7 +95,7 @@ fn a_balancer_that_never_polls_ends_the_phase_at_its_deadline_and_is_named() {
 
 #[test]
 fn the_balancer_must_poll_again_after_it_was_told() {
-    let mut world = World::new(Settings { quiet: Duration::ZERO, ..Settings::default() });
+    let mut world = World::new(DrainSettings { quiet: Duration::ZERO, ..DrainSettings::default() });
     world.pollers.insert("lb-1".into(), 10);
     let record = world.run();
     assert_eq!(record.phases[1].waiting_for, Vec::<String>::new());
@@ -105,7 +105,7 @@ fn the_balancer_must_poll_again_after_it_was_told() {
 
 #[test]
 fn readers_without_a_leg_are_disconnected_after_the_last_leg_moved() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 20 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 20 });
     world.readers = viewers(3);
     let record = world.run();
     assert_eq!(record.readers_disconnected, 3);
@@ -117,7 +117,7 @@ fn readers_without_a_leg_are_disconnected_after_the_last_leg_moved() {
 
 #[test]
 fn viewers_are_disconnected_a_few_at_a_time_in_the_last_part_of_the_window() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(40);
     let mut most_at_once = 0;
     let mut first_cut = None;
@@ -141,7 +141,7 @@ fn viewers_are_disconnected_a_few_at_a_time_in_the_last_part_of_the_window() {
 #[test]
 fn of_thousands_who_leave_by_themselves_in_time_none_is_disconnected() {
     let (all, leave_within) = (2_000, Duration::from_secs(15));
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(all);
     while world.drain.phase() != Phase::ViewerDraining {
         world.look();
@@ -160,7 +160,7 @@ fn of_thousands_who_leave_by_themselves_in_time_none_is_disconnected() {
 fn more_viewers_than_the_window_has_time_for_are_cut_at_the_pace_or_before_their_machine_is_gone() {
     let machine_lasts = Duration::from_secs(140);
     for is_gone in [false, true] {
-        let mut world = World::new(Settings { disconnects_per_second: 1.0, ..Settings::default() });
+        let mut world = World::new(DrainSettings { disconnects_per_second: 1.0, ..DrainSettings::default() });
         world.viewers = viewers(150);
         if is_gone {
             world.drain.hurry(Mono(Duration::ZERO), machine_lasts);
@@ -173,7 +173,7 @@ fn more_viewers_than_the_window_has_time_for_are_cut_at_the_pace_or_before_their
 
 #[test]
 fn viewers_that_leave_by_themselves_are_counted_and_end_the_phase() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(5);
     for _ in 0..20 {
         world.look();
@@ -186,7 +186,7 @@ fn viewers_that_leave_by_themselves_are_counted_and_end_the_phase() {
 
 #[test]
 fn a_batch_takes_no_more_than_its_share_of_the_spare_bandwidth() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     // Half of 8 Mbit/s carries two streams of 2 Mbit/s.
     world.candidates = vec![candidate("dist-2", Some(8_000_000), &["cam1"])];
     for _ in 0..6 {
@@ -200,7 +200,7 @@ fn a_batch_takes_no_more_than_its_share_of_the_spare_bandwidth() {
 
 #[test]
 fn a_full_fleet_still_lets_one_leg_move_at_a_time() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.candidates = vec![candidate("dist-2", Some(0), &["cam1"])];
     for _ in 0..3 {
         world = world.with_worker("cam1", Conduct::Moves { after: 1 });
@@ -211,15 +211,19 @@ fn a_full_fleet_still_lets_one_leg_move_at_a_time() {
 
 #[test]
 fn legs_wait_for_a_warm_node_and_then_for_no_longer_than_patience() {
-    let mut world = World::new(Settings::default()).with_worker("cam9", Conduct::Moves { after: 1 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam9", Conduct::Moves { after: 1 });
     let record = world.run();
-    assert!(world.now > Settings::default().warm_patience && world.now < Duration::from_secs(9), "{:?}", world.now);
+    assert!(
+        world.now > DrainSettings::default().warm_patience && world.now < Duration::from_secs(9),
+        "{:?}",
+        world.now
+    );
     assert_ne!(record.legs[0].how, LegEnd::Disconnected);
 }
 
 #[test]
 fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_are() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
     let cold: Vec<Candidate> = (2..32).map(|n| candidate(&format!("dist-{n}"), Some(1_000_000_000), &[])).collect();
     world.candidates = cold;
     world.look();
@@ -243,7 +247,7 @@ fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_ar
 
 #[test]
 fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are_told_in_the_end() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     for n in 0..2_000 {
         world = world.with_worker(&format!("a-site-with-a-long-name/building-{n:04}/entrance"), Conduct::Stays);
         world.workers[n].leg.leg = LegId::new(format!("{n:036}")).expect("valid");
@@ -276,7 +280,7 @@ fn what_gossip_is_told_of_a_drain_fits_however_many_streams_are_read_and_all_are
 
 #[test]
 fn with_nowhere_to_go_workers_keep_their_legs_until_the_deadline() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
     world.candidates.clear();
     let record = world.run();
     assert!(!world.log.iter().any(|action| matches!(action, Action::Move(_))));
@@ -286,7 +290,7 @@ fn with_nowhere_to_go_workers_keep_their_legs_until_the_deadline() {
 
 #[test]
 fn a_worker_that_comes_in_the_middle_is_told_and_moves_too() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 10 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 10 });
     for _ in 0..8 {
         world.look();
     }
@@ -298,7 +302,7 @@ fn a_worker_that_comes_in_the_middle_is_told_and_moves_too() {
 
 #[test]
 fn a_server_that_does_not_answer_is_never_taken_for_an_empty_one() {
-    let settings = Settings::default();
+    let settings = DrainSettings::default();
     let deadlines = settings.total(false) - settings.balancer_deadline;
     let mut world = World::new(settings).with_worker("cam1", Conduct::Stays);
     world.server_up = false;
@@ -309,7 +313,7 @@ fn a_server_that_does_not_answer_is_never_taken_for_an_empty_one() {
 
 #[test]
 fn a_cancelled_drain_says_so_and_does_nothing_more() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Stays);
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Stays);
     world.look();
     let actions = world.drain.cancel(Mono(world.now), world.wall()).expect("in time");
     assert!(matches!(&actions[..], [Action::Cancelled(record)] if record.outcome == DrainOutcome::Cancelled));
@@ -319,7 +323,7 @@ fn a_cancelled_drain_says_so_and_does_nothing_more() {
 
 #[test]
 fn cleanup_cannot_be_cancelled() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     // A server that says nothing keeps each phase to its deadline.
     world.server_up = false;
     while world.drain.phase() != Phase::Cleanup {
@@ -332,7 +336,7 @@ fn cleanup_cannot_be_cancelled() {
 #[test]
 fn an_agent_killed_in_any_phase_goes_on_and_ends_as_it_would_have() {
     for look in 0..40 {
-        let mut world = World::new(Settings { viewer_window: Duration::from_secs(4), ..Settings::default() })
+        let mut world = World::new(DrainSettings { viewer_window: Duration::from_secs(4), ..DrainSettings::default() })
             .with_worker("cam1", Conduct::Moves { after: 4 });
         world.pollers.insert("lb-1".into(), 3);
         world.viewers = viewers(2);
@@ -355,7 +359,7 @@ fn an_agent_killed_in_any_phase_goes_on_and_ends_as_it_would_have() {
 
 #[test]
 fn whoever_is_left_at_the_deadline_is_disconnected_at_the_pace_and_nobody_is_left_over() {
-    let mut world = World::new(Settings { disconnects_per_second: 5.0, ..Settings::default() });
+    let mut world = World::new(DrainSettings { disconnects_per_second: 5.0, ..DrainSettings::default() });
     world.readers = viewers(10);
     for _ in 0..50 {
         world = world.with_worker("cam1", Conduct::Stays);
@@ -368,7 +372,8 @@ fn whoever_is_left_at_the_deadline_is_disconnected_at_the_pace_and_nobody_is_lef
 
 #[test]
 fn a_pace_below_one_in_a_second_is_kept() {
-    let settings = Settings { disconnects_per_second: 0.5, worker_deadline: Duration::ZERO, ..Settings::default() };
+    let settings =
+        DrainSettings { disconnects_per_second: 0.5, worker_deadline: Duration::ZERO, ..DrainSettings::default() };
     let mut world = World::new(settings);
     world.readers = viewers(4);
     let mut cuts = Vec::new();
@@ -381,7 +386,7 @@ fn a_pace_below_one_in_a_second_is_kept() {
 
 #[test]
 fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .with_worker("cam1", Conduct::Stays)
         .with_worker("cam1", Conduct::Moves { after: 1 });
     // Room for one leg at a time.
@@ -407,7 +412,7 @@ fn a_worker_that_cannot_move_is_named_asked_again_later_and_holds_up_nobody() {
 
 #[test]
 fn an_agent_killed_before_it_told_a_worker_tells_it_after_its_restart() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Silent);
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Silent);
     let told = |actions: &[Action]| actions.iter().any(|action| matches!(action, Action::Notify(_)));
     assert!(told(&world.look()));
     assert!(!told(&world.look()), "once is enough while the agent lives");
@@ -417,7 +422,7 @@ fn an_agent_killed_before_it_told_a_worker_tells_it_after_its_restart() {
 
 #[test]
 fn what_only_passes_is_no_reason_to_write_to_disk() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.viewers = viewers(3);
     while world.drain.phase() != Phase::ViewerDraining {
         world.look();
@@ -431,7 +436,7 @@ fn what_only_passes_is_no_reason_to_write_to_disk() {
 
 #[test]
 fn a_server_that_does_not_answer_is_not_taken_for_quiet() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     while world.drain.phase() == Phase::PreNotification {
         world.look();
     }
@@ -443,7 +448,7 @@ fn a_server_that_does_not_answer_is_not_taken_for_quiet() {
 
 #[test]
 fn a_phase_that_begins_between_two_looks_calls_nobody_silent() {
-    let mut world = World::new(Settings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
+    let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
     let (mut said, mut goes_on) = (Vec::new(), true);
     while goes_on {
         let mut actions = world.look();
@@ -460,7 +465,7 @@ fn a_phase_that_begins_between_two_looks_calls_nobody_silent() {
 
 #[test]
 fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
-    let settings = Settings { worker_deadline: Duration::from_secs(3_600), ..Settings::default() };
+    let settings = DrainSettings { worker_deadline: Duration::from_secs(3_600), ..DrainSettings::default() };
     let mut world = World::new(settings).with_worker("cam1", Conduct::Stays);
     let looks = 3_000;
     for n in 0..looks {
@@ -496,7 +501,7 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
 
 #[test]
 fn sessions_that_do_not_end_do_not_take_the_turn_of_the_others() {
-    let settings = Settings { disconnects_per_second: 2.0, ..Settings::default() };
+    let settings = DrainSettings { disconnects_per_second: 2.0, ..DrainSettings::default() };
     let mut world = World::new(settings);
     // These stay whatever they are told; the last one goes.
     let stuck: Vec<Reader> = (0..10).map(|n| Reader { session: format!("stuck-{n}"), stream: "cam1".into() }).collect();
@@ -518,7 +523,7 @@ fn archived(at: Duration, left: u32) -> Option<Archived> {
 
 #[test]
 fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     world.archived = archived(Duration::ZERO, 0);
     // Maintenance in two weeks is no reason to leave anything behind now.
     world.drain.hurry(Mono(Duration::ZERO), Duration::from_secs(14 * 24 * 3600));
@@ -544,7 +549,7 @@ fn a_machine_outlasts_every_deadline_until_its_recordings_are_in_the_archive() {
 #[test]
 fn a_machine_that_is_taken_away_says_what_it_could_not_save() {
     for restarts in [false, true] {
-        let mut world = World::new(Settings::default());
+        let mut world = World::new(DrainSettings::default());
         world.archived = archived(Duration::ZERO, 3);
         world.drain.hurry(Mono(Duration::ZERO), Duration::from_secs(60));
         if restarts {

@@ -8,7 +8,7 @@ use mtxfleet_wire::{
     Bitrate, DrainId, DrainRecord, LegId, Mono, NodeId, StitchCounters, StreamName, UnixMillis, WorkerId, WorkerReport,
 };
 
-use crate::{Action, Archived, Candidate, Drain, Observation, ObservedLeg, Order, Polls, Reader, Settings};
+use crate::{Action, Archived, Candidate, Drain, DrainSettings, Observation, ObservedLeg, Order, Polls, Reader};
 
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -69,7 +69,7 @@ pub(super) fn candidate(name: &str, spare: Option<u64>, warm: &[&str]) -> Candid
 }
 
 impl World {
-    pub(super) fn new(settings: Settings) -> Self {
+    pub(super) fn new(settings: DrainSettings) -> Self {
         let order = Order {
             drain: DrainId::new("d1").expect("valid"),
             node: NodeId::new("dist-1").expect("valid"),

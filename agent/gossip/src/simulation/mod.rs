@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use invariants::{Broken, Invariant};
 use schedule::{SECOND, Weather};
-use world::{Defect, Seen, World};
+use world::{Defect, Outcomes, World};
 
 /// Run by each `make test`.
 const NODE_SECONDS: u64 = 8_000;
@@ -29,9 +29,9 @@ fn variable(name: &str) -> Option<u64> {
 
 /// Runs schedules from this seed on, on all cores, until so many node-seconds have passed, or one breaks something. Gives what
 /// was seen, by weather, the seed after the last, and the first that broke.
-fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Seen; 3], u64, Option<(u64, Broken)>) {
+fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Outcomes; 3], u64, Option<(u64, Broken)>) {
     let (next, passed, found) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(u64::MAX));
-    let seen = Mutex::new(<[Seen; 3]>::default());
+    let seen = Mutex::new(<[Outcomes; 3]>::default());
     let work = || {
         let mut worst: Option<(u64, Broken)> = None;
         while passed.load(Ordering::Relaxed) < node_seconds * SECOND && found.load(Ordering::Relaxed) == u64::MAX {
@@ -56,7 +56,7 @@ fn run(first: u64, node_seconds: u64, defect: Option<Defect>) -> ([Seen; 3], u64
     (seen.into_inner().expect("no panic in a schedule"), next.into_inner(), broken)
 }
 
-impl Seen {
+impl Outcomes {
     fn add(&mut self, other: Self) {
         self.node_micros += other.node_micros;
         self.suspicions += other.suspicions;

@@ -34,7 +34,7 @@ const WATCHED_EVERY: Micros = 250 * MS;
 
 /// What one node knows of another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct PeerState {
     /// Which start; 0: it was never heard of.
     pub life: u32,
     pub heartbeat: u32,
@@ -42,7 +42,7 @@ pub struct Known {
     pub report: u32,
 }
 
-pub type Digest = Rc<[Known]>;
+pub type Digest = Rc<[PeerState]>;
 
 #[derive(Debug, Clone)]
 pub enum Message {
@@ -58,7 +58,7 @@ pub type Reports = Vec<Vec<Rc<[NodeId]>>>;
 pub struct Process {
     pub me: usize,
     sender: Sender,
-    pub known: Vec<Known>,
+    pub known: Vec<PeerState>,
     risen_at: Vec<Micros>,
     detector: Detector,
     fleet: Fleet,
@@ -80,8 +80,8 @@ fn address(node: usize) -> SocketAddr {
 
 impl Process {
     pub fn start(me: usize, nodes: usize, life: u32, now: Micros, random: u64) -> Self {
-        let mut known = vec![Known::default(); nodes];
-        known[me] = Known { life, heartbeat: 1, report: 0 };
+        let mut known = vec![PeerState::default(); nodes];
+        known[me] = PeerState { life, heartbeat: 1, report: 0 };
         let sender = Sender { node: name(me), address: address(me), generation: life.into() };
         let subject = Subject { node: sender.node.clone(), generation: sender.generation };
         Self {
@@ -152,7 +152,7 @@ impl Process {
         }
     }
 
-    fn learn(&mut self, now: Micros, digest: &[Known], heartbeats: bool, reports: bool) {
+    fn learn(&mut self, now: Micros, digest: &[PeerState], heartbeats: bool, reports: bool) {
         for (node, told) in digest.iter().enumerate() {
             let known = &mut self.known[node];
             if node == self.me || told.life < known.life {
@@ -162,7 +162,7 @@ impl Process {
                 if !heartbeats {
                     continue;
                 }
-                *known = Known { report: 0, ..*told };
+                *known = PeerState { report: 0, ..*told };
                 continue;
             }
             if heartbeats && told.heartbeat > known.heartbeat {

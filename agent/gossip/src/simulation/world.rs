@@ -93,7 +93,7 @@ impl Machine {
 
 /// What a run saw.
 #[derive(Debug, Default, Clone)]
-pub struct Seen {
+pub struct Outcomes {
     pub node_micros: u64,
     /// Alive and reached, and suspected all the same.
     pub suspicions: u64,
@@ -105,7 +105,7 @@ pub struct Seen {
 
 pub struct World {
     pub schedule: Schedule,
-    pub seen: Seen,
+    pub seen: Outcomes,
     pub log: Option<Vec<String>>,
     defect: Option<Defect>,
     now: Micros,
@@ -133,7 +133,7 @@ impl World {
         let schedule = Schedule::draw(&mut random);
         let names: Vec<NodeId> = (0..schedule.nodes).map(name).collect();
         let mut world = Self {
-            seen: Seen::default(),
+            seen: Outcomes::default(),
             log: is_logged.then(Vec::new),
             defect,
             now: 0,

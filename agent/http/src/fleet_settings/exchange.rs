@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use mtxfleet_platform::colleague::Colleague;
+use mtxfleet_platform::agent_login::AgentLogin;
 use mtxfleet_seal::{Cipher, NONCE, TAG};
 use mtxfleet_settings::ClusterKey;
 use mtxfleet_versions::{History, Version};
@@ -23,7 +23,7 @@ const WITHIN: Duration = Duration::from_secs(10);
 
 /// Body of the question.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Known {
+pub struct KnownVersions {
     /// Versions that the one who asks has.
     pub has: BTreeSet<SettingsId>,
 }
@@ -32,7 +32,7 @@ pub struct Known {
 ///
 /// # Errors
 /// When the machine gives no random numbers.
-pub fn answer(history: &History, known: &Known, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
+pub fn answer(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
     let lacking = history.lacking(&known.has, AT_ONCE);
     seal(&serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?, key)
 }
@@ -62,13 +62,13 @@ fn open(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<u8>> {
 /// No answer, or one that is not the fleet's.
 pub async fn ask(
     client: &reqwest::Client,
-    colleague: &Colleague,
+    agent_login: &AgentLogin,
     keys: &[ClusterKey],
     http: &str,
     has: BTreeSet<SettingsId>,
 ) -> anyhow::Result<Vec<Arc<Version>>> {
     let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
-    let request = colleague.sign(client.post(url).json(&Known { has }).timeout(WITHIN), true);
+    let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(WITHIN), true);
     let mut response = request.send().await?.error_for_status()?;
     let mut sealed = Vec::new();
     while let Some(piece) = response.chunk().await? {
@@ -92,7 +92,7 @@ mod tests {
         let mut history = History::default();
         let text = "token = \"s3cret-s3cret-s3cret\"\n".repeat(4);
         history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("the first");
-        let sealed = answer(&history, &Known { has: BTreeSet::new() }, &old).expect("sealed");
+        let sealed = answer(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
         assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
         for keys in [&[old][..], &[new, old]] {
             let opened = open(&sealed, keys).expect("it has the key");

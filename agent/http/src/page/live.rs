@@ -21,8 +21,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Snapshot;
+use crate::budget::Budget;
 use crate::error::ApiError;
-use crate::room::Room;
 use crate::workers::{FoundWorkers, WorkerRecords};
 pub use day::Days;
 use lines::Line;
@@ -61,7 +61,7 @@ pub(crate) struct Live {
     state: Mutex<State>,
     workers: Mutex<Workers>,
     days: Days,
-    room: Room,
+    budget: Budget,
 }
 
 #[derive(Debug, Default)]
@@ -98,7 +98,7 @@ struct Workers {
 }
 
 /// What is to be said now.
-struct Seen {
+struct Current {
     answer: Result<Bytes, ApiError>,
     /// It is worth saying.
     has_news: bool,
@@ -116,8 +116,8 @@ struct Head {
 }
 
 impl Live {
-    pub(crate) fn new(days: Days, room: Room) -> Self {
-        Self { run: Clock::wall().0, state: Mutex::default(), workers: Mutex::default(), days, room }
+    pub(crate) fn new(days: Days, budget: Budget) -> Self {
+        Self { run: Clock::wall().0, state: Mutex::default(), workers: Mutex::default(), days, budget }
     }
 
     /// A JSON object, at once or as soon as there is something to say.
@@ -133,7 +133,7 @@ impl Live {
         let deadline = Instant::now() + NEWS_WITHIN;
         loop {
             let newest = Arc::clone(&snapshot.borrow_and_update());
-            let Seen { answer, has_news, look_again } = self.look(Instant::now(), &newest, records, asked);
+            let Current { answer, has_news, look_again } = self.look(Instant::now(), &newest, records, asked);
             let waits = async {
                 match look_again {
                     _ if has_news => true,
@@ -157,7 +157,7 @@ impl Live {
         newest: &Arc<Snapshot>,
         records: Option<&WorkerRecords>,
         asked: &Asked,
-    ) -> Seen {
+    ) -> Current {
         if let Some(records) = records {
             self.read_workers(now, records);
         }
@@ -173,8 +173,8 @@ impl Live {
                 (state.of, state.looked) = (Some((Arc::clone(newest), found)), Some(now));
             }
         }
-        let (answer, has_news) = state.answer(self.run, asked, &self.room);
-        Seen { answer, has_news, look_again }
+        let (answer, has_news) = state.answer(self.run, asked, &self.budget);
+        Current { answer, has_news, look_again }
     }
 
     fn read_workers(self: &Arc<Self>, now: Instant, records: &WorkerRecords) {
@@ -223,7 +223,7 @@ impl State {
     }
 
     /// And whether it has anything new.
-    fn answer(&mut self, run: u64, asked: &Asked, room: &Room) -> (Result<Bytes, ApiError>, bool) {
+    fn answer(&mut self, run: u64, asked: &Asked, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
         let since =
             asked.since.split_once('.').and_then(|(of, version)| Some((of.parse().ok()?, version.parse().ok()?)));
         let is_known = |(of, version): &(u64, u64)| *of == run && (self.forgotten..=self.version).contains(version);
@@ -256,7 +256,7 @@ impl State {
         if self.answers.len() == ANSWERS {
             self.answers.clear();
         }
-        let answer = room.hold(text.into_bytes());
+        let answer = budget.hold(text.into_bytes());
         self.answers.extend(answer.iter().map(|answer| (about, answer.clone())));
         (answer, has_news)
     }

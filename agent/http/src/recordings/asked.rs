@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::folders::Asked;
-use super::segments::Place;
+use super::segments::Position;
 use super::{ANSWER_WITHIN, SOON, bad, rfc3339};
 use crate::error::ApiError;
 
@@ -79,7 +79,7 @@ pub(crate) struct PlaybackQuery {
 /// What of a recording is asked for.
 pub(super) enum Wanted {
     Time { start: String, duration: f64 },
-    Segment(Place),
+    Segment(Position),
 }
 
 impl Wanted {
@@ -93,7 +93,13 @@ impl Wanted {
     pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
         if let (Some(run), Some(segment)) = (&query.run, query.segment) {
             let near = query.start.as_deref().and_then(rfc3339::parse);
-            return Ok(Self::Segment(Place { run: run.clone(), segment, from: query.from, index: query.index, near }));
+            return Ok(Self::Segment(Position {
+                run: run.clone(),
+                segment,
+                from: query.from,
+                index: query.index,
+                near,
+            }));
         }
         let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else { return Err(bad(HOW_TO_ASK)) };
         check_time(&start)?;
@@ -115,7 +121,7 @@ impl Wanted {
     pub(super) fn query(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Time { start, duration } => vec![("start", start.clone()), ("duration", duration.to_string())],
-            Self::Segment(Place { run, segment, from, index, near }) => {
+            Self::Segment(Position { run, segment, from, index, near }) => {
                 let near = near.map(|near| ("start", near.to_rfc3339()));
                 let place = [
                     ("run", run.clone()),

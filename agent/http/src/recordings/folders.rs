@@ -38,10 +38,10 @@ pub(super) enum Asked {
 
 /// What is known of all folders. Who wants one that another request looks into waits for that.
 #[derive(Debug, Default)]
-pub(super) struct Folders(Mutex<HashMap<PathBuf, Known>>);
+pub(super) struct Folders(Mutex<HashMap<PathBuf, CachedFolder>>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct CachedFolder {
     folder: Arc<Mutex<Folder>>,
     heads: usize,
 }

@@ -19,14 +19,14 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::folders::{Asked, Folders};
 use super::{Recordings, UnderWay};
-use crate::room::json;
+use crate::budget::json;
 
 /// Read from the disk at a time.
 const PIECE: u64 = 256 << 10;
 
 /// From where on a run is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Position {
     pub run: String,
     pub segment: u64,
     /// The byte of the file at which a fragment begins; 0 for the first.
@@ -65,14 +65,14 @@ impl Recordings {
     pub(super) async fn own_segment(
         &self,
         stream: &StreamName,
-        place: &Place,
+        place: &Position,
         held: (OwnedSemaphorePermit, UnderWay),
     ) -> io::Result<Option<Response>> {
         let Some(folder) = self.folder(stream) else { return Ok(None) };
         let (folders, place) = (Arc::clone(&self.folders), place.clone());
         if place.index {
             let index = tokio::task::spawn_blocking(move || index(&folders, &folder, &place)).await??;
-            return Ok(index.map(|index| self.room.write(&index).map(json).into_response()));
+            return Ok(index.map(|index| self.budget.write(&index).map(json).into_response()));
         }
         let rest = tokio::task::spawn_blocking(move || rest(&folders, &folder, &place)).await??;
         let Some(Rest { head, file, from, to }) = rest else { return Ok(None) };
@@ -93,7 +93,7 @@ impl Recordings {
     }
 }
 
-fn index(folders: &Folders, folder: &Path, place: &Place) -> io::Result<Option<Index>> {
+fn index(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option<Index>> {
     let Some(path) = folders.segment(folder, &place.run, place.segment) else { return Ok(None) };
     let Some(mut file) = there(File::open(&path))? else { return Ok(None) };
     let head = there(head(&path))?.flatten();
@@ -107,7 +107,7 @@ fn index(folders: &Folders, folder: &Path, place: &Place) -> io::Result<Option<I
     index.map(Some)
 }
 
-fn rest(folders: &Folders, folder: &Path, place: &Place) -> io::Result<Option<Rest>> {
+fn rest(folders: &Folders, folder: &Path, place: &Position) -> io::Result<Option<Rest>> {
     let (mut found, mut number) = (None, place.segment);
     loop {
         // Sought before the segment's end is: MediaMTX begins the next one once it has ended this one.

@@ -266,7 +266,7 @@ async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() 
     let start = || {
         let file = StateFile::open(&state_dir, "paths.json").unwrap();
         let gone = file.load().unwrap().unwrap_or_default();
-        LetGo::start(Arc::clone(&mediamtx), file, gone)
+        RemovedPaths::start(Arc::clone(&mediamtx), file, gone)
     };
     let configured = async || {
         let found = mediamtx.act(async |client: &mut Client| {

@@ -77,7 +77,7 @@ enum State {
 
 /// What is known of a camera that is pulled here, or will be.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen<'a> {
+pub struct CameraState<'a> {
     pub stream: &'a StreamName,
     pub hash: &'a str,
     /// `None` where MediaMTX lists no such path.
@@ -86,7 +86,7 @@ pub struct Seen<'a> {
     pub stays: bool,
 }
 
-impl Seen<'_> {
+impl CameraState<'_> {
     fn is_silent(&self) -> bool {
         self.stays && self.available == Some(false)
     }
@@ -99,11 +99,11 @@ impl Asking {
         &mut self,
         now: Mono,
         looked: Mono,
-        cameras: impl Iterator<Item = Seen<'a>>,
+        cameras: impl Iterator<Item = CameraState<'a>>,
         delivered: impl Fn(&StreamName) -> bool,
         in_mediamtx: &BTreeSet<StreamName>,
     ) {
-        let cameras: BTreeMap<&StreamName, Seen<'a>> = cameras.map(|seen| (seen.stream, seen)).collect();
+        let cameras: BTreeMap<&StreamName, CameraState<'a>> = cameras.map(|seen| (seen.stream, seen)).collect();
         self.0.retain(|stream, camera| match cameras.get(stream).filter(|seen| seen.hash == camera.hash) {
             None => false,
             Some(seen) => !camera.is_back(now, looked, seen.available == Some(true)),
@@ -123,7 +123,7 @@ impl Asking {
                     camera.state = State::Tried { since, until: until.max(now + ASKED_AFTER) };
                 }
                 State::Tried { until, .. }
-                    if until <= looked && room > 0 && cameras.get(stream).is_some_and(Seen::is_silent) =>
+                    if until <= looked && room > 0 && cameras.get(stream).is_some_and(CameraState::is_silent) =>
                 {
                     room -= 1;
                     camera.state = State::Spared { until: now };
@@ -444,7 +444,7 @@ mod tests {
                 let there: BTreeSet<StreamName> =
                     self.cameras.iter().filter(|name| !self.asking.holds(name)).cloned().collect();
                 let is_there = |stream: &StreamName| there.contains(stream).then_some(false);
-                let seen = |stream| Seen { stream, hash: "1", available: is_there(stream), stays: true };
+                let seen = |stream| CameraState { stream, hash: "1", available: is_there(stream), stays: true };
                 let hang_up = self.hang_up && tenth == 0;
                 self.asking.look(now, now, self.cameras.iter().map(seen), |_| hang_up, &there);
                 let there = self.cameras.iter().filter(|name| !self.asking.holds(name)).cloned().collect();
@@ -488,7 +488,7 @@ mod tests {
         for tenth in 0..300 {
             // Half a second each.
             let (now, delivers) = (Mono(Duration::from_millis(100 * tenth)), tenth / 5 % 2 == 0);
-            let seen = Seen { stream: &names[0], hash: "1", available: Some(delivers), stays: true };
+            let seen = CameraState { stream: &names[0], hash: "1", available: Some(delivers), stays: true };
             asking.look(now, now, [seen].into_iter(), |_| tenth / 5 % 2 == 1 && tenth % 5 == 0, &there);
             for (stream, _) in asking.take_due(now, &BTreeSet::new(), |_, _| false, |_, _| true) {
                 asking.answered(now, &stream, "1", Ok(()));
@@ -507,7 +507,7 @@ mod tests {
         let due = asking.take_due(Mono(Duration::ZERO), &BTreeSet::new(), |_, _| false, |_, _| true);
         assert_eq!(due, [(names[0].clone(), Duration::ZERO)]);
         assert!(!asking.answered(Mono(Duration::ZERO), &names[0], "0", Ok(())), "of an entry that is no more");
-        let seen = Seen { stream: &names[0], hash: "2", available: None, stays: true };
+        let seen = CameraState { stream: &names[0], hash: "2", available: None, stays: true };
         asking.look(Mono(Duration::ZERO), Mono(Duration::ZERO), [seen].into_iter(), |_| false, &BTreeSet::new());
         assert!(!asking.knows(&names[0]), "its password is another now");
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{CameraFault, Liveness, Mono, Named, NodeState, StreamName, StreamReport};
 
-use super::asking::{AGAIN_AFTER, AT_ONCE, Seen};
+use super::asking::{AGAIN_AFTER, AT_ONCE, CameraState};
 use super::{Cameras, View};
 use crate::effect::{Effect, PullOrders};
 use crate::event::PullsReport;
@@ -219,9 +219,9 @@ impl Cameras {
         let seen = ordered.filter_map(|stream| inventory.cameras.get(stream)).map(|listed| {
             let (stream, hash) = (&listed.name, logins.in_force(listed).hash.as_str());
             let stays = self.is_placed_at(stream, &view.settings.id) || self.takes_in(view, stream);
-            Seen { stream, hash, available: is_available(stream), stays }
+            CameraState { stream, hash, available: is_available(stream), stays }
         });
-        let seen: Vec<Seen<'_>> = seen.collect();
+        let seen: Vec<CameraState<'_>> = seen.collect();
         self.asking.look(view.now.mono, looked, seen.into_iter(), |stream| before.contains(stream), &paths.ours);
     }
 

@@ -61,7 +61,7 @@ struct Site {
 
 impl Site {
     fn new(more: &str) -> Self {
-        let settings = super::super::Settings {
+        let settings = super::super::NodeSettings {
             cameras: Some(CameraSettings { settle: Duration::from_secs(5), let_go_after: Duration::from_secs(3) }),
             minimum: 1,
             has_registry: false,

@@ -82,7 +82,7 @@ impl Probing {
         view.settings.expected.elsewhere && !self.has_met && self.most_other_keys >= 2 && !serves
     }
 
-    pub fn see_surroundings(&mut self, findings: &[Finding]) {
+    pub fn see_diagnostics(&mut self, findings: &[Finding]) {
         self.other_keys = findings.iter().filter(|found| found.problem == OTHER_KEY.id).count();
         self.most_other_keys = self.most_other_keys.max(self.other_keys);
     }

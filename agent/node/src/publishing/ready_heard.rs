@@ -16,12 +16,12 @@ const NAMES: usize = 64;
 /// By the name of who asks.
 #[derive(Debug, Default)]
 pub struct ReadyHeard {
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, ReadyCount>,
     asks: u64,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ReadyCount {
     /// How often it was told `ready` since it heard `drain`.
     told: u8,
     /// Which ask its last one was.
@@ -32,7 +32,7 @@ impl ReadyHeard {
     /// `by`: as [`Self::by`] said when the agent ended.
     #[must_use]
     pub fn before(by: BTreeSet<String>) -> Self {
-        let known = by.into_iter().take(NAMES).map(|who| (who, Known { told: TIMES, asked: 0 }));
+        let known = by.into_iter().take(NAMES).map(|who| (who, ReadyCount { told: TIMES, asked: 0 }));
         Self { known: known.collect(), asks: 0 }
     }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use mtxfleet_wire::Role;
 
 use super::sample::OwnFile;
-use crate::Settings;
+use crate::NodeSettings;
 
 /// What is rendered, and read of its API.
 const NEEDED: (u32, u32, u32) = (1, 20, 1);
@@ -14,7 +14,7 @@ const NEEDED: (u32, u32, u32) = (1, 20, 1);
 /// Paths that one note names.
 const NAMED: usize = 5;
 
-pub(super) fn notes(settings: &Settings, file: &OwnFile) -> Vec<String> {
+pub(super) fn notes(settings: &NodeSettings, file: &OwnFile) -> Vec<String> {
     // Where this node is said to serve it.
     let (role, rtsp) = (settings.facts.role, &settings.facts.rtsp);
     let mut notes = Vec::new();

@@ -30,7 +30,7 @@ use crate::effect::Effect;
 use crate::health::OthersMachines;
 use crate::outbox::Outbox;
 
-pub use mtxfleet_leader::growing::Settings as CloudSettings;
+pub use mtxfleet_leader::growing::GrowthSettings as CloudSettings;
 
 #[derive(Debug)]
 pub struct Cloud {

@@ -13,7 +13,7 @@ use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudCall, CloudError, Gr
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
 use mtxfleet_leader::health::replacement::{ReplaceSettings, Replacer};
 use mtxfleet_leader::term_check::{Clearance, TermAnswer, TermCheck};
-use mtxfleet_leader::{Fleet, Member, Note, Seen};
+use mtxfleet_leader::{Assessed, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeState, Role, Terms, Token};
 
 use super::fenced::FencedWrites;
@@ -125,7 +125,7 @@ impl LeaderlessRole {
         view: View<'a>,
         may: bool,
         terms: Terms,
-        seen: impl FnOnce() -> Vec<Seen<'a>>,
+        seen: impl FnOnce() -> Vec<Assessed<'a>>,
         calls: &mut Calls,
         out: &mut Outbox,
     ) {

@@ -29,7 +29,8 @@ pub struct Leadership {
 
 impl Leadership {
     pub fn new(role: Role, node: NodeId, settings: LeadershipSettings) -> Self {
-        let rules = mtxfleet_leader::election::Settings { candidate: settings.candidate, ttl: settings.lease_ttl };
+        let rules =
+            mtxfleet_leader::election::ElectionSettings { candidate: settings.candidate, ttl: settings.lease_ttl };
         Self { election: Election::new(role, node, settings.run, rules, settings.terms), said: None }
     }
 

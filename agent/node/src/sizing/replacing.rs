@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::cloud::Group;
 use mtxfleet_leader::health::replacement::{Held, ReplaceReason, ReplaceSettings, Replacer, Verdict};
-use mtxfleet_leader::{Fleet, Note, Seen};
+use mtxfleet_leader::{Assessed, Fleet, Note};
 use mtxfleet_wire::{EventKind, InstanceId, Mono, Replaced, Role};
 
 use crate::View;
@@ -52,7 +52,7 @@ impl Replacing {
     pub fn judge<'a>(
         &mut self,
         view: View<'a>,
-        seen: impl FnOnce() -> Vec<Seen<'a>>,
+        seen: impl FnOnce() -> Vec<Assessed<'a>>,
         group: Option<&Group>,
         out: &mut Outbox,
     ) -> Option<BTreeSet<InstanceId>> {

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_leader::{Fleet, Member, Note, Seen};
+use mtxfleet_leader::{Assessed, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeId, Role};
 
 use crate::effect::{CheckList, Effect};
@@ -88,10 +88,10 @@ impl SilentAgents {
     }
 
     /// A member as an orchestrator takes it.
-    pub fn judge<'a>(&self, now: Mono, member: &'a Member) -> Seen<'a> {
-        let seen = Seen::new(member, now);
+    pub fn judge<'a>(&self, now: Mono, member: &'a Member) -> Assessed<'a> {
+        let seen = Assessed::new(member, now);
         if member.is_missed() && self.may_serve(now, member) {
-            return Seen { liveness: Liveness::Suspect, ..seen };
+            return Assessed { liveness: Liveness::Suspect, ..seen };
         }
         seen
     }

@@ -15,13 +15,13 @@ const RECORD: &str = r#"{"schema":1,"drain":"d","node":"me","reason":"","forced"
     "out_of_balancer_seconds":null}"#;
 
 /// Its agent was started again, and has heard of the whole fleet by now.
-fn settled(settings: Settings, saved: Saved) -> World {
+fn settled(settings: NodeSettings, saved: Saved) -> World {
     let (mut world, _) = World::with(settings, Some(saved));
     world.after(5_000);
     world
 }
 
-fn in_a_cloud(instance: Option<&str>) -> Settings {
+fn in_a_cloud(instance: Option<&str>) -> NodeSettings {
     let second = Duration::from_secs(1);
     let mut settings = settings(Role::Distribution);
     settings.facts.instance = instance.map(|instance| InstanceId::new(instance).expect("valid"));

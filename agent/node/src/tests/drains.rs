@@ -33,7 +33,7 @@ fn orders_are_refused_with_the_reason() {
     let mut twice = World::draining(Role::Distribution);
     assert!(matches!(answer(&twice.order(true)), Some(Err(DrainRefusal::AlreadyDraining { .. }))));
 
-    let mut last = World::with(Settings { minimum: 1, ..settings(Role::Ingestion) }, None).0;
+    let mut last = World::with(NodeSettings { minimum: 1, ..settings(Role::Ingestion) }, None).0;
     last.look(&[]);
     last.apply(Event::Registry { reachable: true });
     assert!(matches!(answer(&last.order(false)), Some(Err(DrainRefusal::BelowMinimum { .. }))), "the last one serving");
@@ -104,7 +104,7 @@ fn a_drain_fits_the_time_that_its_machine_has_as_the_order_says_also_one_under_w
 
 #[test]
 fn without_a_registry_in_the_configuration_gossip_admits() {
-    let (mut world, _) = World::with(Settings { has_registry: false, ..settings(Role::Distribution) }, None);
+    let (mut world, _) = World::with(NodeSettings { has_registry: false, ..settings(Role::Distribution) }, None);
     world.look(&[]);
     world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
     assert!(matches!(answer(&world.order(false)), Some(Ok(_))));
@@ -119,7 +119,7 @@ fn of_two_drains_that_gossip_alone_admitted_the_later_one_gives_way() {
         Event::Peers(vec![b, peer("c", Role::Distribution)])
     };
     for (other_began, expected) in [(1, NodeState::Active), (u64::MAX, NodeState::Draining)] {
-        let (mut world, _) = World::with(Settings { has_registry: false, ..settings(Role::Distribution) }, None);
+        let (mut world, _) = World::with(NodeSettings { has_registry: false, ..settings(Role::Distribution) }, None);
         world.look(&[]);
         world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
         world.order(false);

@@ -8,7 +8,7 @@ use mtxfleet_wire::InstanceId;
 use super::super::sizing::cloud::CloudSettings;
 use super::*;
 
-fn in_a_group() -> Settings {
+fn in_a_group() -> NodeSettings {
     let second = Duration::from_secs(1);
     let mut settings = settings(Role::Distribution);
     settings.facts.instance = Some(InstanceId::new("i-7").expect("valid"));

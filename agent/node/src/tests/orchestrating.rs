@@ -25,7 +25,7 @@ fn quick() -> Policy {
     }
 }
 
-fn orchestrating(policy: Policy) -> Settings {
+fn orchestrating(policy: Policy) -> NodeSettings {
     let role = Role::Distribution;
     let mut settings = settings(role);
     settings.leadership.candidate = true;
@@ -47,7 +47,7 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn with(settings: Settings, others: Vec<Peer>) -> Self {
+    fn with(settings: NodeSettings, others: Vec<Peer>) -> Self {
         let (world, first) = World::with(settings, None);
         let mut fleet = Self { world, redis: true, epoch: 0, others, sessions: Vec::new(), seen: Vec::new() };
         fleet.settle(first);

@@ -46,7 +46,7 @@ impl Played {
         Self::with(settings(Role::Distribution), others)
     }
 
-    fn with(mut settings: Settings, others: &[&'static str]) -> Self {
+    fn with(mut settings: NodeSettings, others: &[&'static str]) -> Self {
         settings.facts.instance = Some(instance_of("me"));
         settings.leadership.candidate = true;
         let second = Duration::from_secs(1);

@@ -18,7 +18,7 @@ const CLOCKS_APART_MS: i64 = 10_000;
 
 /// What the fleet and this node's other parts say.
 #[derive(Debug, Clone)]
-pub struct Seen<'a> {
+pub struct Evidence<'a> {
     pub view: View<'a>,
     /// Cameras that published, and that nobody has.
     pub missed: Vec<StreamName>,
@@ -44,7 +44,7 @@ impl Finds {
     }
 }
 
-pub fn all(seen: &Seen<'_>) -> Found {
+pub fn all(seen: &Evidence<'_>) -> Found {
     let mut finds = Finds(Found::new());
     let view = seen.view;
     for member in view.fleet.everyone() {
@@ -138,7 +138,7 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
     }
 }
 
-fn roles(seen: &Seen<'_>, finds: &mut Finds) {
+fn roles(seen: &Evidence<'_>, finds: &mut Finds) {
     let fleet = seen.view.fleet;
     for role in [Role::Ingestion, Role::Distribution] {
         let members = || fleet.everyone().filter(move |member| member.is_of(role));

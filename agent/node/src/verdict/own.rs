@@ -40,10 +40,10 @@ pub struct Expected {
     pub two_keys: bool,
 }
 
-/// `surroundings`: what the edges found. `cameras_publish`: not all are pulled. `is_last`: nobody else is left.
+/// `diagnostics`: what the edges found. `cameras_publish`: not all are pulled. `is_last`: nobody else is left.
 pub fn findings(
     view: View<'_>,
-    surroundings: &[Finding],
+    diagnostics: &[Finding],
     balancers: &Balancers,
     drain: Option<&DrainView>,
     cameras_publish: bool,
@@ -59,7 +59,7 @@ pub fn findings(
         (!silent.is_empty())
             .then(|| kinds::BALANCER_SILENT.found(me, format!("nothing comes from {}", silent.join(", ")))),
     );
-    found.extend(surroundings.iter().cloned());
+    found.extend(diagnostics.iter().cloned());
     let is_there = |name: &str| {
         let mut streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
         streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)

@@ -13,7 +13,7 @@ use mtxfleet_wire::{
 
 use super::kinds::ALL;
 use super::*;
-use crate::Settings;
+use crate::NodeSettings;
 use crate::cameras::CameraSettings;
 use crate::effect::Effect;
 use crate::event::{Event, Ticket, Via};
@@ -443,7 +443,7 @@ fn an_order_that_only_asks_changes_nothing_and_says_who_would_move() {
     world.apply(Event::Peers(vec![peer("b", Role::Distribution)]));
     let effects = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: ask(false) });
     assert!(answer(&effects).expect("answered").is_err(), "too few would be left");
-    world.apply(Event::Reloaded(Box::new(Settings { minimum: 1, ..settings(Role::Distribution) })));
+    world.apply(Event::Reloaded(Box::new(NodeSettings { minimum: 1, ..settings(Role::Distribution) })));
     let effects = world.apply(Event::DrainOrdered { ticket: Ticket(1), order: ask(false) });
     assert!(answer(&effects).expect("answered").is_ok(), "fewer need to be left by now");
 }
@@ -505,7 +505,7 @@ fn every_problem_has_a_name_of_its_own_and_a_runbook() {
 
 #[test]
 fn what_helps_is_said_for_the_second_node_of_a_machine_too() {
-    let place = Place { unit: "distribution".to_owned(), ..Place::default() };
+    let place = Installation { unit: "distribution".to_owned(), ..Installation::default() };
     let helps = |kind: &Kind| place.fit(kind.helps);
     assert_eq!(helps(&kinds::MEDIAMTX_AWAY), "on NAME: systemctl restart mediamtx@distribution");
     let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart mediamtx@distribution";

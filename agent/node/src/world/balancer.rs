@@ -13,17 +13,17 @@ const POLL_EVERY: Millis = 2_000;
 
 pub(super) struct Balancer {
     name: String,
-    servers: BTreeMap<NodeId, Known>,
+    servers: BTreeMap<NodeId, Backend>,
 }
 
 /// A `drain` stays until `ready`; `up` and `down` say the rest.
 #[derive(Default, Clone, Copy)]
-struct Known {
+struct Backend {
     up: bool,
     drained: bool,
 }
 
-impl Known {
+impl Backend {
     const fn hear(&mut self, word: BalancerWord) {
         match word {
             BalancerWord::Up { .. } => self.up = true,

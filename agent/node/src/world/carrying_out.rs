@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mtxfleet_wire::{EventKind, NodeId, StreamName};
 
-use super::redis::Place;
+use super::redis::AdmissionAsk;
 use super::server::{Cause, Who};
 use super::{Millis, World, millis};
 use crate::effect::{CheckList, Effect};
@@ -47,7 +47,7 @@ impl World {
             }
             Effect::Echo(event) => self.workers_hear(node, &event, false),
             Effect::Admit { drain, node: drained, role, serving, minimum, plan } => {
-                self.ask_admission(node, Place { drain, node: drained, role, serving, minimum, plan });
+                self.ask_admission(node, AdmissionAsk { drain, node: drained, role, serving, minimum, plan });
             }
             Effect::ReleaseAdmission { node } => self.redis.release(&node),
             Effect::Lease(order) => self.ask_lease(node, order),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Instance, InstanceState};
 use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
 
-use super::{Millis, Settings, World, millis};
+use super::{Millis, NodeSettings, World, millis};
 use crate::event::Event;
 
 /// From a launch until the programs on the machine start.
@@ -255,7 +255,7 @@ impl World {
     }
 
     /// An agent in this cloud, with an orchestrator that may use it.
-    pub(super) fn in_a_cloud(name: &str, role: Role) -> Settings {
+    pub(super) fn in_a_cloud(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (poll_every, boot_deadline) = (Duration::from_secs(2), Duration::from_secs(60));
         settings.cloud = Some(crate::sizing::cloud::CloudSettings { poll_every, boot_deadline });

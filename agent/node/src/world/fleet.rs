@@ -15,7 +15,7 @@ use mtxfleet_leader::engine::{Lead, Metric, MetricRule, Policy};
 use mtxfleet_leader::{Orchestrator, distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_wire::{NodeState, Role, StreamName};
 
-use super::{Settings, World};
+use super::{NodeSettings, World};
 
 const DISTRIBUTION: Role = Role::Distribution;
 const INGESTION: Role = Role::Ingestion;

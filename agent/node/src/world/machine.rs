@@ -13,12 +13,12 @@ use crate::event::Event;
 use crate::publishing::ready_heard::ReadyHeard;
 use crate::server::sample::MachineSample;
 use crate::sizing::controls::SavedControls;
-use crate::{Node, Now, Settings};
+use crate::{Node, NodeSettings, Now};
 
 const ROOM: MachineSample = MachineSample { cpu: Some(0.2), memory: Some(0.3), disk_free: Some(1_000_000_000) };
 
 pub(super) struct Machine {
-    pub(super) settings: Settings,
+    pub(super) settings: NodeSettings,
     pub(super) server: Server,
     pub(super) agent: Option<Agent>,
     pub(super) saved: Option<Saved>,
@@ -54,7 +54,7 @@ pub(super) struct Agent {
 }
 
 impl Machine {
-    pub(super) fn new(settings: Settings, now: Millis) -> Self {
+    pub(super) fn new(settings: NodeSettings, now: Millis) -> Self {
         let server = Server::starting(now);
         let (terms, controls) = (settings.leadership.terms, settings.controls.clone());
         Self {

@@ -9,7 +9,7 @@ use mtxfleet_wire::{NodeId, Role, StreamName};
 
 use super::readers::Camera;
 use super::server::{Cause, Source};
-use super::{Settings, World};
+use super::{NodeSettings, World};
 use crate::cameras::{CameraSettings, InventoryNews};
 use crate::effect::PullOrders;
 use crate::event::{Event, PullsReport};
@@ -19,7 +19,7 @@ const KEY: ClusterKey = ClusterKey::new([7; 32]);
 
 impl World {
     /// An ingestion node that takes its share of the inventory.
-    pub(super) fn pulling(name: &str, role: Role) -> Settings {
+    pub(super) fn pulling(name: &str, role: Role) -> NodeSettings {
         let mut settings = Self::settings(name, role);
         let (settle, let_go_after) = (Duration::from_secs(5), Duration::from_secs(3));
         settings.cameras = Some(CameraSettings { settle, let_go_after });

@@ -38,7 +38,7 @@ struct OfRole {
 }
 
 /// What the admission script is asked.
-pub(super) struct Place {
+pub(super) struct AdmissionAsk {
     pub(super) drain: DrainId,
     pub(super) node: NodeId,
     pub(super) role: Role,
@@ -85,7 +85,7 @@ impl Redis {
     }
 
     /// `admit.lua`.
-    fn admit(&mut self, ask: Place) -> Admission {
+    fn admit(&mut self, ask: AdmissionAsk) -> Admission {
         let term = self.of(ask.role).term;
         if ask.plan.is_some() && ask.plan != term {
             let epoch = term.map_or(0, |term| term.epoch);
@@ -177,7 +177,7 @@ impl World {
         );
     }
 
-    pub(super) fn ask_admission(&mut self, node: &NodeId, ask: Place) {
+    pub(super) fn ask_admission(&mut self, node: &NodeId, ask: AdmissionAsk) {
         let (drain, same) = (ask.drain.clone(), ask.drain.clone());
         self.ask_redis(
             node,

@@ -13,7 +13,7 @@ use mtxfleet_leader::{Orchestrator, distribution_orchestrator};
 use mtxfleet_wire::Role;
 
 use super::recorded::compare;
-use super::{Settings, World};
+use super::{NodeSettings, World};
 
 /// Six readers a distribution node, and windows of seconds where there are minutes.
 fn quick_policy() -> Policy {
@@ -29,7 +29,7 @@ fn quick_policy() -> Policy {
 }
 
 /// A machine of a cloud whose distribution nodes are sized by that policy.
-fn quick(name: &str, role: Role) -> Settings {
+fn quick(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     (settings.drain.viewer_window, settings.drain.viewer_cut) = (Duration::from_secs(15), Duration::from_secs(5));
     if role == Role::Distribution {

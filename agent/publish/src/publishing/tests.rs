@@ -45,7 +45,7 @@ async fn node(answer: &'static str) -> Node {
 /// A camera's end of a connection that is served.
 async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
     let nodes = watch::channel(Arc::new(vec![node(answer).await])).1;
-    let publishing = Publishing::new(Settings {
+    let publishing = Publishing::new(PublishSettings {
         nodes,
         send_proxy: false,
         max_cameras: 1,

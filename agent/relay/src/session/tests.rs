@@ -30,7 +30,7 @@ impl Drop for Fixture {
 
 /// `cam1`, with a picture and sound.
 async fn fixture() -> Fixture {
-    let settings = streams::Settings {
+    let settings = streams::StreamsSettings {
         // Nothing answers there.
         upstream: Box::new(|stream| {
             Some(StreamConfig {

@@ -20,7 +20,7 @@ use crate::edge::http::{EventFeed, HttpRequest, HttpServer, HttpSettings, Playba
 use crate::edge::registry::RegistryHandle;
 use crate::edge::systemd::Systemd;
 use crate::edge::webhook::Webhooks;
-use crate::edge::{cloud, learning, losses, strangers};
+use crate::edge::{backfill, cloud, frames_lost, strangers};
 use crate::node::event::Event;
 use crate::node::health::availability::Record;
 
@@ -81,7 +81,7 @@ impl Api {
             )
         });
 
-        let (colleague, recordings_fetched) = (logins::colleague(&config), Arc::<AtomicU32>::default());
+        let (agent_login, recordings_fetched) = (logins::agent_login(&config), Arc::<AtomicU32>::default());
         let settings = HttpSettings {
             listen: config.http.listen,
             identity: Identity::of(&cluster.key.agent_seed()),
@@ -92,7 +92,7 @@ impl Api {
                 folder,
                 archive,
                 credentials: cluster.key.fleet_credentials(),
-                colleague: colleague.clone(),
+                agent_login: agent_login.clone(),
                 fetched: Arc::clone(&recordings_fetched),
             },
             workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
@@ -107,7 +107,7 @@ impl Api {
         let server = server.await.with_context(taken)?;
         let auth = Arc::clone(&server.auth);
         wiring.follow(move |config| auth.replace_tokens(logins::keys(config, None)));
-        wiring.find_in(losses::watch(server.workers.clone(), snapshots.clone()));
+        wiring.find_in(frames_lost::watch(server.workers.clone(), snapshots.clone()));
 
         let webhooks = Webhooks::default();
         wiring.metrics.register_collector(webhooks.collector());
@@ -115,10 +115,10 @@ impl Api {
         let hooks = webhooks.clone();
         wiring.apply(move |config| hooks.follow(&config.webhooks));
 
-        let (client, (learned_in, learned)) = (colleague.client().build()?, mpsc::channel(1));
-        tokio::spawn(learning::from_others(client.clone(), snapshots.clone(), learned_in));
-        tokio::spawn(learning::last_day(client.clone(), snapshots, server.days.clone()));
-        let forwarder = Forwarder { client, colleague };
+        let (client, (learned_in, learned)) = (agent_login.client().build()?, mpsc::channel(1));
+        tokio::spawn(backfill::from_others(client.clone(), snapshots.clone(), learned_in));
+        tokio::spawn(backfill::last_day(client.clone(), snapshots, server.days.clone()));
+        let forwarder = Forwarder { client, agent_login };
         Ok((Self { server, requests, feed, webhooks, uploads, recordings_fetched, forwarder, learned }, logins))
     }
 }

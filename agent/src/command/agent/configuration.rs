@@ -86,7 +86,7 @@ impl Configuration {
             node: node.clone(),
             snapshots: wiring.snapshot.subscribe(),
             client: api.forwarder.client.clone(),
-            colleague: api.forwarder.colleague.clone(),
+            agent_login: api.forwarder.agent_login.clone(),
             refused: None,
         };
         tokio::spawn(keeper.run(self.changes));

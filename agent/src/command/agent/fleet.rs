@@ -9,12 +9,12 @@ use super::settings::facts;
 use super::wiring::Wiring;
 use crate::config::InventorySource;
 use crate::edge::cloud::CloudHandle;
+use crate::edge::diagnostics::{self, Diagnostics};
 use crate::edge::gossip::Gossip;
 use crate::edge::load_balancer::{AgentCheck, AgentCheckSettings, Poll};
 use crate::edge::names::{self, Names};
 use crate::edge::registry::{RegistryEvent, RegistryHandle};
 use crate::edge::resolver::Resolver;
-use crate::edge::surroundings::{self, Surroundings};
 use crate::edge::{collectors, state_file};
 use crate::node::event::{Event, Peer};
 
@@ -92,10 +92,10 @@ impl Fleet {
     }
 
     /// Last of all: it takes every part's finder.
-    pub(super) fn surroundings(&self, wiring: &mut Wiring) -> Surroundings {
+    pub(super) fn diagnostics(&self, wiring: &mut Wiring) -> Diagnostics {
         let (config, told, finders) = (&wiring.config, self.gossip.advertised(), std::mem::take(&mut wiring.finders));
         let (node, advertise) = (config.node.id.clone(), config.gossip.advertise.clone());
         let mixed = config.mixed_families(Some(told.ip())).into_iter();
-        Surroundings::watch(node, self.gossip.counters(), advertise, told, mixed, finders, surroundings::look_up)
+        Diagnostics::watch(node, self.gossip.counters(), advertise, told, mixed, finders, diagnostics::look_up)
     }
 }

@@ -9,7 +9,7 @@ use super::settings::certificate_files;
 use super::wiring::Wiring;
 use crate::command::tokens;
 use crate::config::{CameraFields, InventorySource};
-use crate::edge::mediamtx::{AllAtOnce, LetGo, MediaMtx, Pulls, Warmer, look_at_server};
+use crate::edge::mediamtx::{MediaMtx, PathsByFile, Pulls, RemovedPaths, Warmer, look_at_server};
 use crate::edge::server_file::Keeper;
 use crate::edge::{certificates, inventory};
 use crate::node::cameras::InventoryNews;
@@ -21,7 +21,7 @@ pub(super) struct Server {
     pub mediamtx: Arc<MediaMtx>,
     pub looks: mpsc::Receiver<Result<ServerSample, ServerProblem>>,
     pub warmer: Warmer,
-    pub let_go: LetGo,
+    pub removed_paths: RemovedPaths,
     pub pulls: Option<Pulls>,
     pub pull_events: Option<mpsc::Receiver<Event>>,
     pub inventory: Option<mpsc::Receiver<InventoryNews>>,
@@ -34,11 +34,11 @@ impl Server {
         let (key, rendered) = (config.cluster.key, &config.mediamtx.rendered);
         let (mediamtx, warmer) = config.mediamtx.start(&config.node.id, &key.fleet_credentials())?;
         let (file, gone) = wiring.file("paths.json")?;
-        let let_go = LetGo::start(Arc::clone(&mediamtx), file, gone.unwrap_or_default());
+        let removed_paths = RemovedPaths::start(Arc::clone(&mediamtx), file, gone.unwrap_or_default());
 
         // The fleet's settings may name cameras later.
         let pulls_here = config.node.role == Role::Ingestion;
-        let by_file = rendered.file.clone().map(|file| AllAtOnce::new(file, rendered.program.clone()));
+        let by_file = rendered.file.clone().map(|file| PathsByFile::new(file, rendered.program.clone()));
         let (pulls, pull_events) = pulls_here.then(|| Pulls::start(Arc::clone(&mediamtx), by_file)).unzip();
         if config.cameras.is_none() {
             pulls.iter().for_each(|pulls| pulls.order(PullOrders::default()));
@@ -73,6 +73,6 @@ impl Server {
             wiring.pace.subscribe(),
             looks_in,
         ));
-        Ok(Self { mediamtx, looks, warmer, let_go, pulls, pull_events, inventory, inventory_in_registry })
+        Ok(Self { mediamtx, looks, warmer, removed_paths, pulls, pull_events, inventory, inventory_in_registry })
     }
 }

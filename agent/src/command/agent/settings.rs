@@ -10,7 +10,7 @@ use mtxfleet_wire::{NodeFacts, NodeTls, Role, RunId, SCHEMA, Terms, UnixMillis};
 
 use crate::config::{Access, ClusterTls, Config};
 use crate::edge::server_file::compose;
-use crate::node::Settings;
+use crate::node::NodeSettings;
 use crate::node::sizing::controls::SavedControls;
 use crate::node::sizing::leadership::LeadershipSettings;
 use crate::node::verdict::own::{Expected, host};
@@ -59,8 +59,8 @@ fn unit(path: &Path) -> String {
     unit.map(|unit| unit.display().to_string()).unwrap_or_default()
 }
 
-pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, controls: SavedControls) -> Settings {
-    Settings {
+pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, controls: SavedControls) -> NodeSettings {
+    NodeSettings {
         id: config.node.id.clone(),
         facts: NodeFacts { tls: tls(config), ..facts },
         capacity: config.mediamtx.capacity,

@@ -12,9 +12,9 @@ use crate::command::reloading::Follower;
 use crate::config::Config;
 use crate::edge::clock::Clock;
 use crate::edge::http::{Metrics, Snapshot};
+use crate::edge::last_error::Finder;
 use crate::edge::state_dir::{StateDir, Writer};
 use crate::edge::state_file::StateFile;
-use crate::edge::trouble::Finder;
 use crate::node::effect::Pace;
 
 pub(super) struct Wiring {

@@ -5,7 +5,7 @@ use std::path::Path;
 use mtxfleet_wire::Role;
 use toml_edit::{DocumentMut, value};
 
-use super::settings::Settings;
+use super::settings::InitKeys;
 use super::{folder, random};
 use crate::command::changing::tables;
 use crate::command::user;
@@ -25,7 +25,7 @@ pub(super) struct First {
 
 impl First {
     /// Those that lie in `folder` are taken over.
-    pub(super) fn new(folder: &Path, own: &Settings, open: bool) -> anyhow::Result<Self> {
+    pub(super) fn new(folder: &Path, own: &InitKeys, open: bool) -> anyhow::Result<Self> {
         if let Some(text) = folder::secret(folder, FIRST)? {
             return Ok(Self { text, logins: Vec::new(), open });
         }

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use mtxfleet_wire::{FleetView, Liveness, text_of};
 
 use super::local;
-use super::settings::Settings;
+use super::settings::InitKeys;
 use crate::command::api::{Access, Api};
 use crate::command::output::say;
 use crate::config::{Config, Secret};
@@ -59,7 +59,7 @@ impl Invite {
 }
 
 /// So that newcomers find the fleet when the one that invited them is gone for good.
-pub(super) fn name_others(invitation: &mut Settings, fleet: &FleetView) -> anyhow::Result<()> {
+pub(super) fn name_others(invitation: &mut InitKeys, fleet: &FleetView) -> anyhow::Result<()> {
     let mut seeds: Vec<String> = invitation.seeds().into_iter().map(str::to_owned).collect();
     let living = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
     let gossip = living.filter_map(|member| Some(&member.facts.as_ref()?.gossip));
@@ -70,10 +70,10 @@ pub(super) fn name_others(invitation: &mut Settings, fleet: &FleetView) -> anyho
 }
 
 /// What the fleet shares, its secrets too, with this node as the first to ask; and the node's own configuration.
-pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(Settings, Config)> {
+pub(super) fn invitation(config_file: &Path) -> anyhow::Result<(InitKeys, Config)> {
     let mut config = Config::load(config_file)?;
     let shown = config_file.display().to_string();
-    let mut own = Settings::parse(&std::fs::read(config_file).and_then(text_of).with_context(|| shown.clone())?)?;
+    let mut own = InitKeys::parse(&std::fs::read(config_file).and_then(text_of).with_context(|| shown.clone())?)?;
     if super::asks_who_it_is(&own) {
         let unknown = || format!("{shown} leaves it to AWS who this machine is; set node.advertise there");
         super::identify(&mut own).with_context(unknown)?;

@@ -16,9 +16,9 @@ const GOSSIP_PORT: u16 = 7946;
 
 /// Keys are written as `section.key`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Settings(Table);
+pub(super) struct InitKeys(Table);
 
-impl Settings {
+impl InitKeys {
     /// # Errors
     /// When it is no TOML; what its keys are is for the agent's own check.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {

@@ -277,7 +277,7 @@ fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
     std::fs::write(folder.path().join("cluster.key"), "0f".repeat(32)).expect("written");
     let plan = init(folder.path(), flags).expect("set up");
     let text = std::fs::read_to_string(folder.path().join(AGENT_TOML)).expect("written");
-    let settings = Settings::parse(&text).expect("TOML");
+    let settings = InitKeys::parse(&text).expect("TOML");
     for key in ["node.id", "node.advertise", "node.instance", "node.zone"] {
         assert_eq!(settings.get(key), None, "{text}");
     }
@@ -297,7 +297,7 @@ fn on_aws_nothing_is_written_that_is_true_for_one_machine_only() {
 
 #[test]
 fn addresses_to_join_get_gossips_port_and_values_need_no_second_quotes() {
-    let mut settings = Settings::default();
+    let mut settings = InitKeys::default();
     for (text, key, value) in [
         ("cluster.min_distribution=1", "cluster.min_distribution", Value::Integer(1)),
         ("registry.url=redis://:a=b@10.0.0.5:6379", "registry.url", "redis://:a=b@10.0.0.5:6379".into()),

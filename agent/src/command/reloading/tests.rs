@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
 use crate::command::logins;
-use crate::edge::colleague::Colleague;
+use crate::edge::agent_login::AgentLogin;
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
             folder: None,
             archive: None,
             credentials: running.cluster.key.fleet_credentials(),
-            colleague: Colleague { token: String::new(), before: None, certificates: Vec::new() },
+            agent_login: AgentLogin { token: String::new(), before: None, certificates: Vec::new() },
             fetched: Arc::default(),
         },
         workers: None,
@@ -65,7 +65,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         fleets: watch::channel(None).1,
         own: watch::channel(Vec::new()).0,
         refused,
-        settings: Box::new(|config| Settings {
+        settings: Box::new(|config| NodeSettings {
             minimum: config.cluster.minimum(Role::Ingestion),
             ..crate::node::driven::settings(Role::Ingestion)
         }),

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::*;
 use crate::edge::access::{self, Doorman};
-use crate::edge::colleague::Colleague;
+use crate::edge::agent_login::AgentLogin;
 use crate::edge::mediamtx::Credentials;
 use crate::edge::names::Names;
 use crate::edge::webhook::{WebhookSettings, Webhooks};
@@ -33,7 +33,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         folder: None,
         archive: None,
         credentials: Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
-        colleague: Colleague { token: "agent".to_owned(), before: None, certificates: Vec::new() },
+        agent_login: AgentLogin { token: "agent".to_owned(), before: None, certificates: Vec::new() },
         fetched: Arc::default(),
     };
     let settings = HttpSettings {

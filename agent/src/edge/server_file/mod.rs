@@ -68,7 +68,7 @@ enum Kept {
 }
 
 /// MediaMTX at this moment.
-enum Seen {
+enum ServerNow {
     Up(ServerSample),
     Down,
     /// An answer that is late, or odd, says nothing of who is connected.
@@ -177,8 +177,8 @@ impl Keeper {
         let mediamtx = Arc::clone(&self.mediamtx);
         let _no_other_change = mediamtx.configuring.lock().await;
         let seen = self.seen().await;
-        self.down = if matches!(seen, Seen::Down) { self.down + 1 } else { 0 };
-        if is_same && !matches!(seen, Seen::Up(_)) {
+        self.down = if matches!(seen, ServerNow::Down) { self.down + 1 } else { 0 };
+        if is_same && !matches!(seen, ServerNow::Up(_)) {
             return Ok(Kept::AsItWas);
         }
         let Some(cameras) = self.cameras(old.as_ref(), &seen).await? else { return Ok(Kept::NotYet) };
@@ -200,7 +200,7 @@ impl Keeper {
             self.try_out(&text).await?;
         }
         self.write(text).await?;
-        self.is_missed = !matches!(seen, Seen::Up(_));
+        self.is_missed = !matches!(seen, ServerNow::Up(_));
         Ok(if waits.is_empty() { Kept::Written } else { Kept::Waits(waits) })
     }
 
@@ -249,7 +249,7 @@ impl Keeper {
     }
 
     /// Name and settings of each that is pulled here; `None` while that is not known. `old`: the file that is there.
-    async fn cameras(&self, old: Option<&Document>, seen: &Seen) -> anyhow::Result<Option<Vec<(String, String)>>> {
+    async fn cameras(&self, old: Option<&Document>, seen: &ServerNow) -> anyhow::Result<Option<Vec<(String, String)>>> {
         let Some(pulls) = &self.pulls else { return Ok(Some(Vec::new())) };
         let in_file = || old.map(|old| old.marked(MARK_KEY, MARK)).unwrap_or_default();
         let orders = pulls.borrow().clone();
@@ -260,7 +260,7 @@ impl Keeper {
         };
         let mut cameras: Vec<_> = orders.pull.iter().map(|camera| camera_path(camera)).collect();
         // Nobody knows better than MediaMTX how these should be. Started again, it has what its file has.
-        if matches!(seen, Seen::Down) {
+        if matches!(seen, ServerNow::Down) {
             let is_kept = |name: &str| orders.keep.iter().any(|camera| camera.as_str() == name);
             cameras.extend(in_file().into_iter().filter(|(name, _)| is_kept(name)));
         } else {
@@ -270,14 +270,14 @@ impl Keeper {
         Ok(Some(cameras))
     }
 
-    async fn seen(&self) -> Seen {
+    async fn seen(&self) -> ServerNow {
         match self.mediamtx.sample(&self.clock).await {
-            Ok(sample) => Seen::Up(sample),
-            Err(ServerProblem::Odd(_)) => Seen::Unclear,
+            Ok(sample) => ServerNow::Up(sample),
+            Err(ServerProblem::Odd(_)) => ServerNow::Unclear,
             Err(ServerProblem::Away(_)) => {
                 match tokio::net::TcpStream::connect(self.config().mediamtx.rtsp.as_str()).await {
-                    Ok(_) => Seen::Unclear,
-                    Err(_) => Seen::Down,
+                    Ok(_) => ServerNow::Unclear,
+                    Err(_) => ServerNow::Down,
                 }
             }
         }
@@ -285,12 +285,12 @@ impl Keeper {
 }
 
 /// Leaves out what would cut somebody off now, and names it. `old` is what MediaMTX has read.
-fn spare(new: Document, old: &Document, seen: &Seen, pulls: bool) -> (Document, Vec<String>) {
+fn spare(new: Document, old: &Document, seen: &ServerNow, pulls: bool) -> (Document, Vec<String>) {
     match seen {
-        Seen::Down => (new, Vec::new()),
-        Seen::Unclear => new.sparing(old, |_| true),
-        Seen::Up(sample) if sample.sessions.is_empty() && !pulls => (new, Vec::new()),
-        Seen::Up(sample) => {
+        ServerNow::Down => (new, Vec::new()),
+        ServerNow::Unclear => new.sparing(old, |_| true),
+        ServerNow::Up(sample) if sample.sessions.is_empty() && !pulls => (new, Vec::new()),
+        ServerNow::Up(sample) => {
             let live = sample.paths.iter().filter(|path| path.available);
             let live: BTreeSet<&str> = live.map(|path| path.name.as_str()).collect();
             new.sparing(old, |path| live.contains(path))

@@ -3,7 +3,7 @@
 use mediamtx_config::{Action, User};
 use mtxfleet_testing::real_server::{Process, RealServer, find, free_address, wait_for};
 
-use super::super::mediamtx::{AllAtOnce, MediaMtxSettings, Pulls};
+use super::super::mediamtx::{MediaMtxSettings, PathsByFile, Pulls};
 use super::*;
 use crate::config::{Access, Inventory};
 use crate::node::event::Event;
@@ -278,7 +278,7 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
 
 /// Orders so many cameras, one of which serves a single connection, and then none; how long it took until MediaMTX had the
 /// paths, and until it had them no more.
-async fn many_cameras_come_and_go(beside: &Beside, many: usize, by_file: Option<AllAtOnce>) -> [Duration; 2] {
+async fn many_cameras_come_and_go(beside: &Beside, many: usize, by_file: Option<PathsByFile>) -> [Duration; 2] {
     let name = |n: usize| if n == 0 { "single".to_owned() } else { format!("site/cam{n}") };
     let entry = |n: usize| {
         let name = name(n);
@@ -335,7 +335,7 @@ async fn many_cameras_come_and_go_by_the_file_and_who_is_connected_stays() {
     let Some(beside) = Beside::new() else { return };
     let _running = with_a_publisher(&beside).await;
     let before = beside.connected().await;
-    let by_file = AllAtOnce::new(beside.file(), beside.program.display().to_string());
+    let by_file = PathsByFile::new(beside.file(), beside.program.display().to_string());
     many_cameras_come_and_go(&beside, 120, Some(by_file)).await;
     assert_eq!(beside.connected().await, before);
 }
@@ -346,7 +346,7 @@ async fn many_cameras_come_and_go_by_the_file_and_who_is_connected_stays() {
 async fn six_hundred_cameras_by_the_file_and_one_by_one() {
     let Some(beside) = Beside::new() else { return };
     let _running = with_a_publisher(&beside).await;
-    let by_file = AllAtOnce::new(beside.file(), beside.program.display().to_string());
+    let by_file = PathsByFile::new(beside.file(), beside.program.display().to_string());
     let [come, go] = many_cameras_come_and_go(&beside, 600, Some(by_file)).await;
     println!("by the file: {come:?} until MediaMTX has 600 paths, {go:?} until it has none of them");
     let [come, go] = many_cameras_come_and_go(&beside, 600, None).await;

@@ -22,12 +22,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use self::disk::Saved;
+use super::agent_login::AgentLogin;
 use super::clock::Clock;
-use super::colleague::Colleague;
+use super::diagnostics::Finder;
 use super::http::fleet_settings::{LONGEST, Refusal, SettingsRequest, exchange};
 use super::http::{ReloadOrder, Snapshot};
 use super::state_file::StateFile;
-use super::surroundings::Finder;
 use crate::config::{Cluster, ClusterKey};
 use crate::node::event::Event;
 use crate::node::verdict::kinds;
@@ -59,7 +59,7 @@ pub struct Keeper {
     pub node: mpsc::Sender<Event>,
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
     pub client: reqwest::Client,
-    pub colleague: Colleague,
+    pub agent_login: AgentLogin,
     /// When this node's own file did not go with them last.
     pub refused: Option<Instant>,
 }
@@ -122,12 +122,12 @@ impl Keeper {
             let may_ask = !is_asking && failed.is_none_or(|failed| failed.elapsed() >= ASK_AGAIN);
             if may_ask && let Some((member, known)) = newer.or(others) {
                 is_asking = true;
-                let (client, colleague) = (self.client.clone(), self.colleague.clone());
+                let (client, agent_login) = (self.client.clone(), self.agent_login.clone());
                 let keys: Vec<ClusterKey> = self.cluster.good_keys().copied().collect();
                 let (from, has, heard) = (member.node.clone(), self.saved.history.ids(), heard_in.clone());
                 let http = member.facts.as_ref().map(mtxfleet_wire::NodeFacts::agent_url).unwrap_or_default();
                 tokio::spawn(async move {
-                    let versions = exchange::ask(&client, &colleague, &keys, &http, has).await;
+                    let versions = exchange::ask(&client, &agent_login, &keys, &http, has).await;
                     let _ = heard.send(Heard { from, known, versions }).await;
                 });
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_aws::{Aws, Endpoints, Machine, Metadata, MetadataError, Outlook, Place, Settings};
+use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Machine, Metadata, MetadataError, Outlook, Registration};
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, InstanceState};
 use mtxfleet_leader::lifecycle::{Hook as Of, HookAnswer, HookAsk, Word};
 use mtxfleet_wire::{InstanceId, Role, UnixMillis};
@@ -53,7 +53,7 @@ impl Side {
         let endpoints = Endpoints { metadata: own, autoscaling: services.clone(), elb: services, others: None };
         let endpoints = endpoints.resolve().expect("all on this machine");
         let metadata = Metadata::new(&endpoints).expect("a client");
-        let settings = Settings {
+        let settings = AwsSettings {
             machine: Machine::ask(&metadata).await.expect("it knows itself"),
             endpoints,
             cluster: "lab".parse().expect("valid"),
@@ -157,13 +157,13 @@ async fn an_application_load_balancer_sends_nobody_after_it_was_told_and_a_netwo
     let lags: Vec<(&str, bool)> = groups.iter().map(|group| (group.name.as_str(), group.lags)).collect();
     assert_eq!(lags, [("hls", false), ("rtsp", true)]);
     for group in &groups {
-        assert_eq!(side.aws.place(group).await, Ok(Place::Registered));
+        assert_eq!(side.aws.place(group).await, Ok(Registration::Registered));
         side.aws.deregister(group).await.expect("heard");
-        assert_eq!(side.aws.place(group).await, Ok(Place::Draining));
+        assert_eq!(side.aws.place(group).await, Ok(Registration::Draining));
         side.pass(A_WHILE);
-        assert_eq!(side.aws.place(group).await, Ok(Place::Absent));
+        assert_eq!(side.aws.place(group).await, Ok(Registration::Absent));
         side.aws.register(group).await.expect("heard");
-        assert_eq!(side.aws.place(group).await, Ok(Place::Registered));
+        assert_eq!(side.aws.place(group).await, Ok(Registration::Registered));
     }
 }
 

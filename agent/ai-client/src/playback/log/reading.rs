@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Trouble;
+use super::ReadFailure;
 use crate::playback::piece::Cursor;
 use crate::resume::Entry;
 use crate::resume::alignment::Mark;
@@ -60,13 +60,13 @@ impl Reading {
     }
 
     /// One of so many agents has not given it.
-    pub fn failed(&mut self, trouble: Trouble, agents: usize) {
+    pub fn failed(&mut self, trouble: ReadFailure, agents: usize) {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
-        self.hangs = trouble == Trouble::Slow;
+        self.hangs = trouble == ReadFailure::Slow;
         self.broken += match trouble {
-            Trouble::Busy | Trouble::Way | Trouble::Slow => 0,
-            Trouble::Recording => 1,
-            Trouble::Gone => 2,
+            ReadFailure::Busy | ReadFailure::Way | ReadFailure::Slow => 0,
+            ReadFailure::Recording => 1,
+            ReadFailure::Gone => 2,
         };
         self.has_ended |= self.broken > agents;
     }

@@ -134,18 +134,18 @@ impl World {
                 }
                 Ask::Look(..) if self.busy > 0 => {
                     self.busy -= 1;
-                    if log.failed(&ask, Trouble::Busy) {
+                    if log.failed(&ask, ReadFailure::Busy) {
                         return;
                     }
                 }
                 Ask::Look(..) if self.fails > 0 => {
                     self.fails -= 1;
-                    log.failed(&ask, Trouble::Recording);
+                    log.failed(&ask, ReadFailure::Recording);
                 }
                 Ask::Look(agent, piece) => match self.file(*agent, piece) {
                     Some((node, files, file)) => {
                         let there = files[file].frames.iter().filter(|written| written.at <= now);
-                        let seen = there.map(|written| Seen {
+                        let seen = there.map(|written| PieceFrame {
                             mark: Mark { hash: written.shot.hash, time: written.ticks },
                             keyframe: written.shot.keyframe,
                             wall: self.wall(node, written.wall),
@@ -153,7 +153,7 @@ impl World {
                         });
                         log.looked(*agent, piece, &seen.collect::<Vec<_>>());
                     }
-                    None => _ = log.failed(&ask, Trouble::Recording),
+                    None => _ = log.failed(&ask, ReadFailure::Recording),
                 },
                 Ask::Read(cursor, entry) => {
                     if let Some(entry) = entry {
@@ -161,13 +161,13 @@ impl World {
                     }
                     let is_busy = self.reads.is_multiple_of(self.busy_every);
                     if is_busy || self.reads.is_multiple_of(self.breaks_every) {
-                        log.failed(&ask, if is_busy { Trouble::Busy } else { Trouble::Way });
+                        log.failed(&ask, if is_busy { ReadFailure::Busy } else { ReadFailure::Way });
                         continue;
                     }
                     match self.file(cursor.agent, &cursor.piece) {
-                        Some((0, ..)) if now >= self.freezes => _ = log.failed(&ask, Trouble::Slow),
+                        Some((0, ..)) if now >= self.freezes => _ = log.failed(&ask, ReadFailure::Slow),
                         Some(_) => self.follow(log, splice, cursor.clone(), now),
-                        None => _ = log.failed(&ask, Trouble::Recording),
+                        None => _ = log.failed(&ask, ReadFailure::Recording),
                     }
                 }
             }
@@ -234,8 +234,11 @@ impl World {
         self.habits.shots(until - 100..until).into_iter().for_each(|shot| splice.live(live(shot)));
         if starts_again {
             let tail = self.habits.shots(until - 16..until);
-            let known =
-                |shot: crate::resume::camera::Shot| Known { hash: shot.hash, time: shot.time, wall: EPOCH + shot.sent };
+            let known = |shot: crate::resume::camera::Shot| HandedOver {
+                hash: shot.hash,
+                time: shot.time,
+                wall: EPOCH + shot.sent,
+            };
             splice = Splice::new(0, RATE as u32);
             splice.resume(tail.into_iter().map(known));
         } else {
@@ -478,7 +481,7 @@ fn while_nothing_new_comes_the_agent_that_had_it_is_asked_now_and_then_and_the_o
     let files = record("i1", &PLAIN, 0..400, Duration::from_secs(30));
     let mut world = World::new(PLAIN, vec![("i1", 0, files)], vec![vec![0]; 3]);
     let mut splice = Splice::new(0, RATE as u32);
-    splice.resume(PLAIN.shots(300..350).into_iter().map(|shot| Known {
+    splice.resume(PLAIN.shots(300..350).into_iter().map(|shot| HandedOver {
         hash: shot.hash,
         time: shot.time,
         wall: EPOCH + shot.sent,

@@ -6,7 +6,7 @@ use super::*;
 
 #[test]
 fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(20))
         .worker("cam1", Some("dist-1"), Some(3))
         .worker("cam1", Some("dist-2"), Some(9));
@@ -25,7 +25,7 @@ fn workers_bridge_the_change_of_owner_and_come_back_and_none_is_cut() {
 #[test]
 fn a_camera_that_a_balancer_holds_moves_as_a_pulled_one_does() {
     let mut world =
-        World::new(Settings::default()).camera("cam1", Pushed, Some(2)).worker("cam1", Some("dist-1"), Some(30));
+        World::new(DrainSettings::default()).camera("cam1", Pushed, Some(2)).worker("cam1", Some("dist-1"), Some(30));
     world.cameras.values_mut().for_each(|camera| camera.is_held = true);
     let record = world.run();
     assert_eq!(world.cut, Vec::<String>::new());
@@ -36,7 +36,7 @@ fn a_camera_that_a_balancer_holds_moves_as_a_pulled_one_does() {
 
 #[test]
 fn relays_come_to_the_next_owner_by_themselves_and_nobody_behind_them_is_told_or_cut() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(20))
         .worker("cam1", Some("dist-1"), Some(3))
         .worker("cam1", Some("dist-2"), Some(3));
@@ -53,7 +53,7 @@ fn relays_come_to_the_next_owner_by_themselves_and_nobody_behind_them_is_told_or
 #[test]
 fn a_relay_that_does_not_come_to_the_next_owner_is_cut_after_a_while() {
     let mut world =
-        World::new(Settings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
+        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     world.relays = Some(None);
     let record = world.run();
     assert_eq!(world.cut, ["w0"]);
@@ -63,7 +63,7 @@ fn a_relay_that_does_not_come_to_the_next_owner_is_cut_after_a_while() {
 
 #[test]
 fn pulls_end_only_once_no_worker_of_the_stream_reads_through_any_of_them() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(0))
         .worker("cam1", Some("dist-1"), Some(0))
         .worker("cam1", Some("dist-2"), Some(40));
@@ -76,7 +76,7 @@ fn pulls_end_only_once_no_worker_of_the_stream_reads_through_any_of_them() {
 
 #[test]
 fn a_camera_that_nobody_else_pulls_is_waited_for_and_named() {
-    let settings = Settings { camera_deadline: Duration::from_secs(10), ..Settings::default() };
+    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
     let record = world.run();
     let third = &record.phases[2];
@@ -97,7 +97,7 @@ fn reach_third(world: &mut World) {
 #[test]
 fn a_camera_that_is_away_for_a_moment_is_not_let_go_before_another_node_has_it() {
     let mut world =
-        World::new(Settings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
+        World::new(DrainSettings::default()).camera("cam1", Pulled, None).worker("cam1", Some("dist-1"), Some(0));
     reach_third(&mut world);
     // MediaMTX restarts, or the camera does: a few seconds.
     world.cameras.get_mut("cam1").expect("known").available = false;
@@ -120,7 +120,7 @@ fn a_camera_that_is_away_for_a_moment_is_not_let_go_before_another_node_has_it()
 
 #[test]
 fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() {
-    let mut world = World::new(Settings::default()).camera("cam1", Pulled, None).camera("cam2", Pulled, Some(0));
+    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, None).camera("cam2", Pulled, Some(0));
     reach_third(&mut world);
     let begun = world.now;
     for camera in world.cameras.values_mut() {
@@ -138,7 +138,7 @@ fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() 
 #[test]
 fn a_worker_whose_node_says_nothing_for_a_moment_is_led_over_all_the_same() {
     let mut world =
-        World::new(Settings::default()).camera("cam1", Pulled, Some(20)).worker("cam1", Some("dist-1"), None);
+        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(20)).worker("cam1", Some("dist-1"), None);
     reach_third(&mut world);
     let mut seen = world.seen();
     seen.ingestion.as_mut().expect("set").legs_elsewhere.clear();
@@ -152,7 +152,7 @@ fn a_worker_whose_node_says_nothing_for_a_moment_is_led_over_all_the_same() {
 
 #[test]
 fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe() {
-    let settings = Settings { let_go_after: Duration::from_secs(7), ..Settings::default() };
+    let settings = DrainSettings { let_go_after: Duration::from_secs(7), ..DrainSettings::default() };
     let mut world = World::new(settings).camera("cam1", Pulled, None);
     reach_third(&mut world);
     world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
@@ -167,7 +167,7 @@ fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe
 
 #[test]
 fn a_camera_whose_next_owner_dies_before_it_has_gone_stays() {
-    let mut world = World::new(Settings::default()).camera("cam1", Pulled, Some(0));
+    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0));
     while world.drain.let_go().is_empty() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
@@ -181,7 +181,7 @@ fn a_camera_whose_next_owner_dies_before_it_has_gone_stays() {
 
 #[test]
 fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kept_for_a_while() {
-    let settings = Settings { camera_deadline: Duration::from_secs(10), ..Settings::default() };
+    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings)
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, Some(0))
@@ -197,7 +197,7 @@ fn a_worker_that_stays_is_cut_at_the_deadline_and_named_and_its_recording_is_kep
 
 #[test]
 fn who_reads_at_the_draining_node_itself_moves_to_the_new_owner_and_stays_there() {
-    let mut world = World::new(Settings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", None, Some(2));
+    let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", None, Some(2));
     world.run();
     assert_eq!(world.reasons(), [MoveReason::NodeLeaves]);
     assert_eq!((world.workers[0].at, world.cut.len()), (Some(OWNER), 0));
@@ -205,7 +205,7 @@ fn who_reads_at_the_draining_node_itself_moves_to_the_new_owner_and_stays_there(
 
 #[test]
 fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_in_the_record() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     for name in ["cam1", "cam2", "cam3"] {
         world = world.camera(name, Pushed, Some(7)).worker(name, Some("dist-1"), Some(0));
     }
@@ -248,12 +248,12 @@ fn cameras_that_publish_go_once_the_first_is_back_and_what_they_did_not_send_is_
 
 #[test]
 fn a_camera_that_does_not_come_back_is_not_waited_for_for_ever_and_after_three_no_more_are_sent_away() {
-    let mut world = World::new(Settings::default()).camera("cam1", Pushed, None).camera("cam2", Pushed, Some(2));
+    let mut world = World::new(DrainSettings::default()).camera("cam1", Pushed, None).camera("cam2", Pushed, Some(2));
     let record = world.run();
     let ends: Vec<_> = record.cameras.iter().map(|camera| camera.how.clone()).collect();
     assert_eq!(ends, [CameraEnd::NotSeenElsewhere, CameraEnd::At(id(OWNER))]);
 
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     for n in 0..6 {
         world = world.camera(&format!("cam{n}"), Pushed, None);
     }
@@ -269,7 +269,7 @@ fn a_camera_that_does_not_come_back_is_not_waited_for_for_ever_and_after_three_n
 
 #[test]
 fn three_cameras_that_stay_away_stop_no_drain_where_a_hundred_came_back() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     for n in 0..200 {
         let stays_away = (30..33).contains(&n);
         world = world.camera(&format!("cam{n:03}"), Pushed, (!stays_away).then_some(25));
@@ -282,7 +282,7 @@ fn three_cameras_that_stay_away_stop_no_drain_where_a_hundred_came_back() {
 
 #[test]
 fn cameras_that_go_on_moving_are_not_hurried_by_the_deadline() {
-    let settings = Settings { camera_deadline: Duration::from_secs(10), ..Settings::default() };
+    let settings = DrainSettings { camera_deadline: Duration::from_secs(10), ..DrainSettings::default() };
     let mut world = World::new(settings);
     for n in 0..200 {
         world = world.camera(&format!("cam{n}"), Pushed, Some(15));
@@ -296,7 +296,7 @@ fn cameras_that_go_on_moving_are_not_hurried_by_the_deadline() {
 
 #[test]
 fn a_hundred_cameras_that_publish_are_gone_in_fifteen_seconds() {
-    let mut world = World::new(Settings::default());
+    let mut world = World::new(DrainSettings::default());
     for n in 0..100 {
         world = world.camera(&format!("cam{n:02}"), Pushed, Some(4));
     }
@@ -309,7 +309,7 @@ fn a_hundred_cameras_that_publish_are_gone_in_fifteen_seconds() {
 #[test]
 fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_to_go() {
     let planned = |cameras: &[(&str, CameraSource, Patience)]| {
-        let settings = Settings { camera_deadline: Duration::from_secs(100), ..Settings::default() };
+        let settings = DrainSettings { camera_deadline: Duration::from_secs(100), ..DrainSettings::default() };
         let mut world = World::new(settings);
         world.drain.order.plan = Some(PlanId { epoch: 1, number: 1 });
         for (name, source, elsewhere_after) in cameras {
@@ -336,7 +336,7 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
     assert_eq!(outcome, DrainOutcome::Cancelled, "one is enough: {why}");
     assert!(after < 40, "{after} s");
 
-    let mut world = World::new(Settings { camera_deadline: Duration::from_secs(40), ..Settings::default() })
+    let mut world = World::new(DrainSettings { camera_deadline: Duration::from_secs(40), ..DrainSettings::default() })
         .camera("cam1", Pushed, None)
         .camera("cam2", Pulled, Some(0))
         .worker("cam2", Some("dist-1"), None);
@@ -347,7 +347,7 @@ fn a_drain_that_a_plan_began_is_given_up_rather_than_cameras_that_have_nowhere_t
 #[test]
 fn a_worker_that_could_not_move_is_asked_again() {
     let mut world =
-        World::new(Settings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
+        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     while world.workers[0].ordered.is_none() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
@@ -365,7 +365,7 @@ fn a_worker_that_could_not_move_is_asked_again() {
 
 #[test]
 fn a_drain_that_is_cancelled_midway_lets_go_of_nothing_more() {
-    let mut world = World::new(Settings::default())
+    let mut world = World::new(DrainSettings::default())
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, None)
         .worker("cam1", Some("dist-1"), Some(2));
@@ -392,7 +392,7 @@ proptest! {
         kills in prop::collection::btree_set(0..200u32, 0..4),
         lag in 0..6usize,
     ) {
-        let settings = Settings { camera_deadline: Duration::from_secs(120), ..Settings::default() };
+        let settings = DrainSettings { camera_deadline: Duration::from_secs(120), ..DrainSettings::default() };
         let mut world = World::new(settings.clone());
         world.lag = lag;
         for (n, (pushed, after)) in cameras.iter().enumerate() {
@@ -434,7 +434,7 @@ proptest! {
 
 #[test]
 fn a_camera_that_publishes_to_this_very_node_holds_up_no_other() {
-    let mut world = World::new(Settings::default()).camera("by-srt", Pushed, None);
+    let mut world = World::new(DrainSettings::default()).camera("by-srt", Pushed, None);
     world.cameras.values_mut().for_each(|camera| camera.comes_back_here = true);
     for name in ["cam1", "cam2", "cam3", "cam4"] {
         world = world.camera(name, Pushed, Some(5));
@@ -449,7 +449,8 @@ fn a_camera_that_publishes_to_this_very_node_holds_up_no_other() {
 
 #[test]
 fn viewers_at_an_ingestion_node_that_go_with_their_camera_did_not_leave_by_themselves() {
-    let mut world = World::new(Settings::default()).camera("cam1", Pulled, Some(5)).camera("cam2", Pushed, Some(5));
+    let mut world =
+        World::new(DrainSettings::default()).camera("cam1", Pulled, Some(5)).camera("cam2", Pushed, Some(5));
     world.is_watched = true;
     let record = world.run();
     assert_eq!((record.viewers_disconnected, record.viewers_left), (2, 0));

@@ -60,7 +60,7 @@ fn fleet(nodes: usize, streams: usize, second: u64) -> Snapshot {
 }
 
 fn live() -> Arc<Live> {
-    Arc::new(Live::new(Days::default(), Room::new(usize::MAX)))
+    Arc::new(Live::new(Days::default(), Budget::new(usize::MAX)))
 }
 
 struct Page {
@@ -78,7 +78,7 @@ impl Page {
     fn ask(&mut self, now: Snapshot, all: bool) -> Value {
         let asked = Asked { since: self.since.clone(), all: all.then_some(1) };
         self.now += LOOK_EVERY;
-        let Seen { answer, has_news, .. } = self.live.look(self.now, &Arc::new(now), None, &asked);
+        let Current { answer, has_news, .. } = self.live.look(self.now, &Arc::new(now), None, &asked);
         let answer = answer.expect("there is room");
         self.bytes = answer.len();
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");

@@ -199,7 +199,7 @@ fn control(version: u64, by: &str, paused: bool) -> Control {
 fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_on() {
     let saved = SavedControls { controls: vec![control(4, "b", true)], protected: true, ..SavedControls::default() };
     let others = vec![peer("b", Role::Distribution)];
-    let mut fleet = Fleet::with(Settings { controls: saved, ..settings(Role::Distribution) }, others);
+    let mut fleet = Fleet::with(NodeSettings { controls: saved, ..settings(Role::Distribution) }, others);
     let paused = |fleet: &Fleet| fleet.world.node.sizing.controls.paused(Role::Distribution).is_some();
     assert!(paused(&fleet) && fleet.world.node.sizing.controls.is_protected(), "it was on disk");
     assert!(fleet.seen.contains(&Effect::PublishControls(vec![control(4, "b", true)])));

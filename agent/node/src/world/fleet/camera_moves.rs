@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::placement;
 use mtxfleet_wire::{CameraEnd, CameraSource, DrainOutcome, NodeId, StreamName};
 
-use super::{DISTRIBUTION, INGESTION, Settings, World, all_read, names};
+use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_read, names};
 use crate::tests::id;
 
 const MOVED_WITHIN: u64 = 60;
 const CAMERAS: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
 
-fn pulls(name: &str) -> Settings {
+fn pulls(name: &str) -> NodeSettings {
     let mut settings = World::pulling(name, INGESTION);
     // Of two, one may go.
     settings.minimum = 1;

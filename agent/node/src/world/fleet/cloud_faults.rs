@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{InstanceId, Role, StandingView};
 
-use super::{DISTRIBUTION, INGESTION, Settings, World, orchestrator, policy, serving};
+use super::{DISTRIBUTION, INGESTION, NodeSettings, World, orchestrator, policy, serving};
 
 const WITHIN: u64 = 120;
 const FROZEN_FOR: u64 = 30_000;
@@ -12,7 +12,7 @@ const FROZEN_FOR: u64 = 30_000;
 const READERS: u32 = 13;
 const WANTED: u32 = 4;
 
-fn four_readers(name: &str, role: Role) -> Settings {
+fn four_readers(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     settings.orchestrator = orchestrator(role, policy(role, 4.0, 1, 4));
     settings.cloud.iter_mut().for_each(|cloud| cloud.boot_deadline = Duration::from_secs(25));

@@ -6,7 +6,7 @@ use mtxfleet_leader::lifecycle::Farewell;
 use mtxfleet_wire::{ImageId, InstanceId, NodeState, RenewalOrder, RenewalStep, Role};
 
 use super::{DISTRIBUTION, INGESTION, World, all_read, orchestrator, policy, serving};
-use crate::Settings;
+use crate::NodeSettings;
 use crate::event::Event;
 use crate::tests::id;
 
@@ -16,7 +16,7 @@ const OLD: &str = "ami-old";
 const EACH: u64 = 150;
 
 /// As many as there are, whatever the load.
-fn steady(name: &str, role: Role) -> Settings {
+fn steady(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     let mut policy = policy(role, 20.0, 1, 60);
     (policy.min, policy.max) = (NODES, NODES);
@@ -27,22 +27,22 @@ fn steady(name: &str, role: Role) -> Settings {
 }
 
 /// On the old image while nobody has changed the group, and at first after that: the fourth machine was made ready before.
-fn from_a_warm_pool(name: &str, role: Role) -> Settings {
+fn from_a_warm_pool(name: &str, role: Role) -> NodeSettings {
     let number: u32 = name.rsplit('-').next().and_then(|number| number.parse().ok()).expect("names are counted");
     of_image(steady(name, role), if number <= NODES + 1 { OLD } else { "ami-new" })
 }
 
 /// The group was never changed.
-fn of_old_image(name: &str, role: Role) -> Settings {
+fn of_old_image(name: &str, role: Role) -> NodeSettings {
     of_image(steady(name, role), OLD)
 }
 
-fn of_image(mut settings: Settings, image: &str) -> Settings {
+fn of_image(mut settings: NodeSettings, image: &str) -> NodeSettings {
     settings.facts.image = Some(ImageId::new(image).expect("valid"));
     settings
 }
 
-fn cluster(seed: u64, configure: fn(&str, Role) -> Settings) -> World {
+fn cluster(seed: u64, configure: fn(&str, Role) -> NodeSettings) -> World {
     let mut world = World::new(seed);
     world.configure = configure;
     world.add("ing-1", INGESTION);

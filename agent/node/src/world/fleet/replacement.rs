@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::{DrainOrder, Ill, InstanceId, Liveness, NodeId, NodeState, Role};
 
-use super::{DISTRIBUTION, INGESTION, Settings, World, all_read, orchestrator, policy, serving};
+use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_read, orchestrator, policy, serving};
 use crate::event::{Event, Ticket};
 use crate::tests::id;
 
@@ -15,7 +15,7 @@ const BOOT_DEADLINE: Duration = Duration::from_secs(25);
 const NODES: u32 = 5;
 
 /// A command that helps nothing where a server is broken, and little patience.
-fn impatient(name: &str, role: Role) -> Settings {
+fn impatient(name: &str, role: Role) -> NodeSettings {
     let mut settings = World::in_a_cloud(name, role);
     settings.orchestrator = orchestrator(role, policy(role, 20.0, 1, 60));
     settings.cloud.iter_mut().for_each(|cloud| cloud.boot_deadline = BOOT_DEADLINE);

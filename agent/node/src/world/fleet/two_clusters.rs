@@ -6,14 +6,14 @@ use std::time::Duration;
 use mtxfleet_leader::placement;
 use mtxfleet_wire::{NodeId, Role, StreamName};
 
-use super::{DISTRIBUTION, INGESTION, Settings, World, all_read, names, orchestrator, policy, serving};
+use super::{DISTRIBUTION, INGESTION, NodeSettings, World, all_read, names, orchestrator, policy, serving};
 
 const WITHIN: u64 = 120;
 const MANY: [&str; 6] = ["cam1", "cam2", "cam3", "cam4", "cam5", "cam6"];
 const FEW: [&str; 2] = ["cam1", "cam2"];
 
 /// Three cameras, or four readers, a node.
-fn sized(name: &str, role: Role) -> Settings {
+fn sized(name: &str, role: Role) -> NodeSettings {
     let mut settings = if role == INGESTION { World::pulling(name, role) } else { World::in_a_cloud(name, role) };
     let (per_node, minimum) = if role == INGESTION { (3.0, 1) } else { (4.0, 2) };
     settings.cloud = World::in_a_cloud(name, role).cloud;

@@ -38,7 +38,7 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 pub(super) type Marks = HashMap<String, String>;
 
 #[derive(Debug)]
-pub struct AllAtOnce {
+pub struct PathsByFile {
     file: PathBuf,
     /// A MediaMTX that tries the file.
     program: String,
@@ -46,7 +46,7 @@ pub struct AllAtOnce {
     in_vain: Option<String>,
 }
 
-impl AllAtOnce {
+impl PathsByFile {
     /// `file` is MediaMTX's, and the agent writes it.
     #[must_use]
     pub const fn new(file: PathBuf, program: String) -> Self {
@@ -150,7 +150,7 @@ impl MediaMtx {
             let mark = path.get(MARK_KEY).and_then(serde_json::Value::as_str);
             mark.is_some_and(|mark| mark.starts_with(MARK)) && cameras.contains(name.as_str())
         });
-        let as_added = |(name, mut path): (String, listing::Settings)| {
+        let as_added = |(name, mut path): (String, listing::PathSettings)| {
             path.retain(|key, _| key == MARK_KEY || SETTINGS.contains(&key.as_str()));
             (name, serde_json::Value::Object(path).to_string())
         };
@@ -229,7 +229,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("mediamtx.yml");
         std::fs::write(&file, "# Ingestion node of mtxfleet, rendered\npaths:\n  all_others:\n").expect("written");
-        let text = AllAtOnce::new(file, String::new()).text(&mediamtx, &orders, &present).await.expect("a file");
+        let text = PathsByFile::new(file, String::new()).text(&mediamtx, &orders, &present).await.expect("a file");
         let cameras = Document::parse(&text).expect("valid").marked(MARK_KEY, MARK);
         assert_eq!(cameras.len(), 200);
         let (_, kept) = cameras.iter().find(|(camera, _)| *camera == name).expect("it is in the file");

@@ -16,7 +16,7 @@ const LONG: usize = 64 * 1024;
 
 /// Clones are the same room.
 #[derive(Debug, Clone)]
-pub(super) struct Room {
+pub(super) struct Budget {
     /// Bytes.
     at_most: usize,
     taken: Arc<AtomicUsize>,
@@ -25,10 +25,10 @@ pub(super) struct Room {
 /// Counted until the last who takes it is done.
 struct Held {
     answer: Vec<u8>,
-    room: Room,
+    budget: Budget,
 }
 
-impl Room {
+impl Budget {
     pub(super) fn new(at_most: usize) -> Self {
         Self { at_most, taken: Arc::default() }
     }
@@ -40,7 +40,7 @@ impl Room {
             return Ok(answer.into());
         }
         let before = self.taken.fetch_add(answer.len(), Ordering::Relaxed);
-        let held = Held { answer, room: self.clone() };
+        let held = Held { answer, budget: self.clone() };
         // One alone may be as long as it is.
         if before > 0 && before + held.answer.len() > self.at_most {
             return Err(ApiError::unavailable(
@@ -67,7 +67,7 @@ impl AsRef<[u8]> for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.room.taken.fetch_sub(self.answer.len(), Ordering::Relaxed);
+        self.budget.taken.fetch_sub(self.answer.len(), Ordering::Relaxed);
     }
 }
 
@@ -85,8 +85,8 @@ mod tests {
 
     #[test]
     fn long_answers_that_clients_hold_are_bounded_together() {
-        let room = Room::new(8 * LONG);
-        let ask = |length: usize| room.hold(vec![0; length]);
+        let budget = Budget::new(8 * LONG);
+        let ask = |length: usize| budget.hold(vec![0; length]);
         let held: Vec<Bytes> = (0..8).map(|_| ask(LONG).expect("there is room")).collect();
         assert!(ask(LONG).is_err() && ask(LONG - 1).is_ok());
         drop(held);

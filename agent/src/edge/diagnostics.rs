@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use mtxfleet_platform::trouble::Finder;
+pub use mtxfleet_platform::last_error::Finder;
 use mtxfleet_wire::{Finding, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::node::verdict::kinds;
 const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
 
 #[expect(missing_debug_implementations, reason = "its finders are not, and nobody prints it")]
-pub struct Surroundings {
+pub struct Diagnostics {
     node: NodeId,
     gossip: Arc<GossipCounters>,
     /// What is so as long as the agent runs.
@@ -30,7 +30,7 @@ pub struct Surroundings {
     others: Vec<Finder>,
 }
 
-impl Surroundings {
+impl Diagnostics {
     /// `advertise`: `host:port` of gossip as it is configured, and `told` what the others hear of it. `warnings`: pairs of
     /// addresses of different families. `look_up`: where a name leads now.
     pub fn watch<Found: Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static>(
@@ -157,7 +157,7 @@ mod tests {
         let (of_cluster, _nor_here) = start("d8", "other", 1, vec![told.to_string()]).await;
         let me = NodeId::new("me").expect("valid");
         let (counters, nothing) = (ours.counters(), std::iter::empty());
-        let around = Surroundings::watch(me, counters, told.to_string(), told, nothing, Vec::new(), look_up);
+        let around = Diagnostics::watch(me, counters, told.to_string(), told, nothing, Vec::new(), look_up);
         let both = async {
             while around.look().len() < 2 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -166,7 +166,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(20), both).await.expect("they go on");
 
         let mut world = World::serving(Role::Distribution);
-        world.apply(Event::Surroundings(around.look()));
+        world.apply(Event::Diagnostics(around.look()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, stranger) in [("other_key", of_key), ("other_cluster", of_cluster)] {
@@ -184,13 +184,13 @@ mod tests {
         let (leads, led) = watch::channel(told.ip());
         let look_up = move |_| std::future::ready(Ok(vec![*led.borrow()]));
         let name = "me.fleet.test:7946".to_owned();
-        let around = Surroundings::watch(me, Arc::default(), name, told, mixed, Vec::new(), look_up);
+        let around = Diagnostics::watch(me, Arc::default(), name, told, mixed, Vec::new(), look_up);
         tokio::time::sleep(LOOK_UP_EVERY * 2).await;
         assert_eq!(around.look().len(), 1, "its address is what it was");
         leads.send_replace(ip("10.0.0.9"));
         tokio::time::sleep(LOOK_UP_EVERY * 2).await;
         let mut world = World::serving(Role::Distribution);
-        world.apply(Event::Surroundings(around.look()));
+        world.apply(Event::Diagnostics(around.look()));
         (0..10).for_each(|_| drop(world.after(1_000).apply(Event::Tick)));
         let problems = world.node.health_view(world.now, "fleet").problems;
         for (problem, concerned) in [
@@ -211,7 +211,7 @@ mod tests {
             let (moved_to, told) = (watch::channel(Some(now)).1, SocketAddr::new(told, 7946));
             let (node, gossip, lasting, others) =
                 ("me".parse().expect("valid"), Arc::default(), Vec::new(), Vec::new());
-            let around = Surroundings { node, gossip, lasting, moved_to, told, had_told: false, others };
+            let around = Diagnostics { node, gossip, lasting, moved_to, told, had_told: false, others };
             let moved = tokio::time::timeout(LOOK_UP_EVERY, around.moves()).await;
             assert_eq!(moved.ok(), moves.then_some(now), "{told}");
         }

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 pub type Finder = Box<dyn Fn() -> Vec<Finding> + Send + Sync>;
 
 #[derive(Debug, Default)]
-pub struct Trouble(Mutex<Option<(Instant, String)>>);
+pub struct LastError(Mutex<Option<(Instant, String)>>);
 
-impl Trouble {
+impl LastError {
     /// `why`: `None` when all went well.
     pub fn note(&self, why: Option<String>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why.map(|why| (Instant::now(), why));

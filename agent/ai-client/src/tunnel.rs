@@ -1,5 +1,5 @@
-//! Doors: a port on the loopback that takes one connection of retina's and carries it to a server that retina cannot read by
-//! itself, since it speaks TLS, or describes its stream in other characters than UTF-8. What passes a door can be seen by who
+//! Tunnels: a port on the loopback that takes one connection of retina's and carries it to a server that retina cannot read by
+//! itself, since it speaks TLS, or describes its stream in other characters than UTF-8. What passes a tunnel can be seen by who
 //! administers this machine, and by nobody on the network.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,16 +11,16 @@ use tokio::net::{TcpListener, TcpStream};
 /// One that nobody has come through by then closes.
 const OPEN: Duration = Duration::from_secs(10);
 
-/// Opens a door to a server.
+/// Opens a tunnel to a server.
 ///
 /// # Errors
 /// When there is no port.
 pub async fn open(server: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> std::io::Result<SocketAddr> {
-    let door = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    let address = door.local_addr()?;
+    let tunnel = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let address = tunnel.local_addr()?;
     tokio::spawn(async move {
-        let Ok(Ok((client, _))) = tokio::time::timeout(OPEN, door.accept()).await else { return };
-        drop(door);
+        let Ok(Ok((client, _))) = tokio::time::timeout(OPEN, tunnel.accept()).await else { return };
+        drop(tunnel);
         let _ = client.set_nodelay(true);
         // Either side's end, or failure, is the end of both.
         let _ = carry(client, server).await;

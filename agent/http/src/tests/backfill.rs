@@ -5,7 +5,7 @@ use mtxfleet_state::availability_file::AvailabilityFile;
 use mtxfleet_state::state_dir::{StateDir, Writer};
 
 use super::*;
-use crate::learning::from_others;
+use crate::backfill::from_others;
 
 #[tokio::test]
 async fn the_oldest_that_have_a_record_are_asked_for_it_and_no_more_than_needed() {

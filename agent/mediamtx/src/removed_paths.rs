@@ -25,7 +25,7 @@ pub type Configurations = BTreeMap<StreamName, String>;
 
 /// Takes the list, which a task of its own carries out. Dropping it ends the task, and leaves the paths as they are.
 #[derive(Debug)]
-pub struct LetGo {
+pub struct RemovedPaths {
     wanted: watch::Sender<Option<Wanted>>,
 }
 
@@ -36,7 +36,7 @@ struct Wanted {
     checks: u64,
 }
 
-impl LetGo {
+impl RemovedPaths {
     /// `gone` is what the file holds. Nothing is touched before the first list.
     #[must_use]
     pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, gone: Configurations) -> Self {

@@ -3,7 +3,7 @@
 /// Good for reports and recordings alone: whoever names an address of its own in gossip learns no token that orders, nor one
 /// that workers have.
 #[derive(Clone)]
-pub struct Colleague {
+pub struct AgentLogin {
     /// Derived from the cluster key.
     pub token: String,
     /// For agents of a release before ([`mtxfleet_wire::NodeFacts::knows_agents`]), which want a worker's or an operator's.
@@ -12,7 +12,7 @@ pub struct Colleague {
     pub certificates: Vec<String>,
 }
 
-impl Colleague {
+impl AgentLogin {
     /// For [`mtxfleet_wire::NodeFacts::agent_url`].
     pub fn client(&self) -> reqwest::ClientBuilder {
         direct_to(self.certificates.clone())
@@ -28,9 +28,9 @@ impl Colleague {
     }
 }
 
-impl std::fmt::Debug for Colleague {
+impl std::fmt::Debug for AgentLogin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Colleague(...)")
+        f.write_str("AgentLogin(...)")
     }
 }
 

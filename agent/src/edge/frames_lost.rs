@@ -28,12 +28,12 @@ const SILENT_FOR: Duration = Duration::from_secs(10);
 pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) -> watch::Receiver<Vec<Finding>> {
     let (found, findings) = watch::channel(Vec::new());
     tokio::spawn(async move {
-        let (mut losses, mut silent) = (Losses::default(), Silent::default());
+        let (mut losses, mut silent) = (FramesLost::default(), Silent::default());
         while !found.is_closed() {
             tokio::time::sleep(READ_EVERY).await;
             let fleet = Arc::clone(&snapshots.borrow());
             if !looks(&fleet) {
-                (losses, silent) = (Losses::default(), Silent::default());
+                (losses, silent) = (FramesLost::default(), Silent::default());
                 found.send_replace(Vec::new());
             } else if let Ok(workers) = workers.read().await {
                 let now = Instant::now();
@@ -58,24 +58,24 @@ fn looks(snapshot: &Snapshot) -> bool {
 }
 
 #[derive(Debug, Default)]
-struct Losses(BTreeMap<String, Known>);
+struct FramesLost(BTreeMap<String, LossCount>);
 
 #[derive(Debug)]
-struct Known {
+struct LossCount {
     /// Packets and frames, as its worker counted them last, and when this was begun to be told.
     now: (u64, u64),
     before: (u64, u64),
     lost: Option<Instant>,
 }
 
-impl Losses {
+impl FramesLost {
     /// What was lost before the first look is nobody's news.
     fn look(&mut self, now: Instant, records: &[WorkerRecord]) -> Vec<Finding> {
         let mut before = std::mem::take(&mut self.0);
         for record in records {
             let name = format!("{}/{}", record.worker, record.stream);
             let counted = (record.counters.lost_packets, record.counters.missed_frames);
-            let mut known = before.remove(&name).unwrap_or(Known { now: counted, before: counted, lost: None });
+            let mut known = before.remove(&name).unwrap_or(LossCount { now: counted, before: counted, lost: None });
             // One that was started again counts from zero.
             if counted.0 < known.now.0 || counted.1 < known.now.1 {
                 (known.now, known.before) = ((0, 0), (0, 0));
@@ -88,7 +88,7 @@ impl Losses {
         let room = REMEMBERED.saturating_sub(self.0.len());
         self.0.extend(before.into_iter().take(room));
         // Also of workers that this reading had no room for.
-        let tell = |(name, known): (&String, &mut Known)| {
+        let tell = |(name, known): (&String, &mut LossCount)| {
             if now.duration_since(known.lost?) >= TOLD_FOR {
                 (known.before, known.lost) = (known.now, None);
                 return None;
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn what_a_worker_loses_is_told_for_ten_minutes_and_what_it_had_lost_before_is_not() {
-        let (mut losses, start) = (Losses::default(), Instant::now());
+        let (mut losses, start) = (FramesLost::default(), Instant::now());
         let mut look = |seconds: u64, packets, frames| {
             let found = losses.look(start + Duration::from_secs(seconds), &[record(packets, frames)]);
             found.into_iter().map(|finding| finding.concerned.why).collect::<Vec<_>>()
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn what_a_worker_lost_stays_told_while_others_take_its_place_in_a_reading() {
-        let (mut losses, start) = (Losses::default(), Instant::now());
+        let (mut losses, start) = (FramesLost::default(), Instant::now());
         let mut look =
             |seconds: u64, records: &[WorkerRecord]| losses.look(start + Duration::from_secs(seconds), records).len();
         let found = [look(0, &[record(0, 0)]), look(3, &[record(0, 9)]), look(6, &[]), look(604, &[])];
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn what_a_worker_lost_while_nobody_heard_it_is_told_when_it_is_heard_again() {
-        let (mut losses, start) = (Losses::default(), Instant::now());
+        let (mut losses, start) = (FramesLost::default(), Instant::now());
         let mut look =
             |seconds: u64, records: &[WorkerRecord]| losses.look(start + Duration::from_secs(seconds), records).len();
         let told = [look(0, &[record(0, 0)]), look(3, &[]), look(90, &[record(0, 1_500)])];
