@@ -62,7 +62,7 @@ test: lint ## What must hold before a merge, in 15 minutes on two cores
 	tests/setup/run-tests.sh "$(TARGET)/debug" merge
 
 .PHONY: reference
-reference: ## Write the pages of docs/ref that are made from the types
+reference: ## Write the pages of the manual that are made from the types
 	@MTXFLEET_WRITE_REFERENCE=1 $(CARGO) test --locked --quiet -p mtxfleet --lib reference::
 
 .PHONY: soak

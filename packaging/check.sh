@@ -62,7 +62,7 @@ if command -v promtool >/dev/null; then
     # With the rules beside it, as the runbook has it.
     beside=$(mktemp -d)
     cp docs/ref/alerts.yml "$beside"
-    sed -n '/^...yaml$/,/^...$/{//!p}' docs/guide/runbook.md >"$beside/prometheus.yml"
+    sed -n '/^...yaml$/,/^...$/{//!p}' docs/guide/health.md >"$beside/prometheus.yml"
     said=$(promtool check config "$beside/prometheus.yml" 2>&1) || failed "promtool refuses the runbook's configuration: $said"
     rm -r "$beside"
 else

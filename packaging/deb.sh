@@ -55,7 +55,7 @@ sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Open t
 chmod 644 "$units/mtxfleet-balancer.service"
 install -D -m 644 packaging/debian/sysusers.conf "$root/usr/lib/sysusers.d/mtxfleet.conf"
 install -D -m 644 packaging/debian/systemd.preset "$root/usr/lib/systemd/system-preset/50-mtxfleet.preset"
-install -m 644 CHANGELOG.md docs/guide/runbook.md docs/ref/* "$documentation"
+install -m 644 CHANGELOG.md docs/guide/{runbook,configure}.md docs/ref/* "$documentation"
 install -m 644 packaging/debian/copyright "$documentation/copyright"
 # Debian's form, which has no more to say.
 printf 'mtxfleet (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "$version" \

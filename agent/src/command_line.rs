@@ -16,7 +16,7 @@ use clap::{CommandFactory as _, Parser};
 /// Takes MediaMTX servers out of service without losing one video frame.
 #[derive(Debug, Parser)]
 #[command(version)]
-enum Command {
+pub(crate) enum Command {
     /// Set this machine up as a node: writes its configuration, its secrets and mediamtx.yml.
     Init(init::Init),
     /// Print what another machine needs to join this one's fleet; `mtxfleet init --from` takes it.

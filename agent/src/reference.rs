@@ -1,6 +1,8 @@
-//! Pages of `docs/ref` that are made from what stands at the types. `make reference` writes them.
+//! Pages of the manual that are made from what stands at the types. `make reference` writes them.
 
 mod config;
+mod options;
+mod runbook;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,12 +12,14 @@ use mtxfleet_platform::figures::Metric;
 
 use crate::edge::{access, cloud, collectors, http, names, registry, webhook};
 
-fn pages() -> [(&'static str, String); 4] {
+fn pages() -> [(&'static str, String); 6] {
     [
-        ("config.md", config::page()),
-        ("agent.toml", config::file()),
-        ("http-api.md", http::reference(&http::document())),
-        ("metrics.md", metrics()),
+        ("ref/config.md", config::page()),
+        ("ref/agent.toml", config::file()),
+        ("ref/options.md", options::page(&<crate::command_line::Command as clap::CommandFactory>::command())),
+        ("ref/http-api.md", http::reference(&http::document())),
+        ("ref/metrics.md", metrics()),
+        ("guide/runbook.md", runbook::page()),
     ]
 }
 
@@ -92,13 +96,13 @@ fn told(text: &str) -> Figures<'_> {
 
 #[test]
 fn the_generated_pages_are_as_the_types_say() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/ref");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     for (name, page) in pages() {
         let path = folder.join(name);
         if std::env::var_os("MTXFLEET_WRITE_REFERENCE").is_some() {
             std::fs::write(&path, &page).expect("written");
         }
         let there = std::fs::read_to_string(&path).expect("there");
-        assert!(there == page, "docs/ref/{name} is old; run `make reference`");
+        assert!(there == page, "docs/{name} is old; run `make reference`");
     }
 }

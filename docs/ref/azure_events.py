@@ -2,6 +2,16 @@
 """On a machine of an Azure scale set: drains its node before Azure deletes it, and then tells Azure to go on.
 
 azure_events.py METADATA        METADATA is http://169.254.169.254/metadata
+
+Azure gives notice after `az vmss update --enable-terminate-notification true --terminate-notification-time 10`. Run this
+as root on each node, by /etc/systemd/system/azure-events.service:
+
+    [Service]
+    ExecStart=python3 /usr/share/doc/mtxfleet/azure_events.py http://169.254.169.254/metadata
+    Restart=on-failure
+    RestartSec=2s
+    [Install]
+    WantedBy=multi-user.target
 """
 
 import json

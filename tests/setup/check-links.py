@@ -9,9 +9,9 @@ from functools import cache
 from pathlib import Path
 
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-SHORT = ("README.md", "CHANGELOG.md", "docs/guide/*.md")
-# In all of these, as `wc -w` counts. What is for look-up has its place in docs/ref.
-MOST_WORDS = 10_500
+MANUAL = ("README.md", "docs/*.md")
+# In those pages that are not generated, as `wc -w` counts.
+MOST_WORDS = 18_000
 PAGE = re.compile(r"\bdocs/[\w./-]+\.(?:md|toml|yml|json|acl|svg)\b")
 
 
@@ -74,9 +74,10 @@ def main() -> None:
     for file in tracked("*.rs", "*.sh", "*.py", "*.toml", "*.hcl", "*.yml", "*.yaml", "*.md", "Makefile"):
         names = set(PAGE.findall(file.read_text(errors="replace")))
         faults += [f"{file}: {name}: there is no such file" for name in sorted(names) if not Path(name).exists()]
-    words = sum(len(page.read_text().split()) for page in tracked(*SHORT))
+    texts = [page.read_text() for page in tracked(*MANUAL)]
+    words = sum(len(text.split()) for text in texts if not text.startswith("<!-- generated"))
     if words > MOST_WORDS:
-        faults.append(f"README, changelog and guides have {words} words, and {MOST_WORDS} are the most")
+        faults.append(f"the manual has {words} words, and {MOST_WORDS} are the most")
     if faults:
         sys.exit("\n".join(faults))
 

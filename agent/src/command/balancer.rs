@@ -17,10 +17,11 @@ pub struct Balancer {
     /// http://host:port of some agents, comma-separated. One that answers is enough: it tells of the others.
     #[arg(long, env = "MTXFLEET_AGENTS", value_delimiter = ',', required = true)]
     agents: Vec<String>,
-    /// File with a token for the agents, where something before them asks for one.
+    /// File with a token for the agents in --agents, where something before them asks for one.
     #[arg(long)]
     token_file: Option<PathBuf>,
-    /// This load balancer's name, different for each [default: this machine's name].
+    /// This load balancer's name, different for each: drains wait for it by that. NAME.ZONE keeps streams in a zone (`node.zone`) while
+    /// its nodes have room [default: this machine's name].
     #[arg(long)]
     name: Option<String>,
     /// Where cameras connect.
@@ -53,7 +54,8 @@ pub struct Balancer {
     /// RTSP goes through HAProxy, too: viewers are cut off with the node that they read from.
     #[arg(long)]
     rtsp_by_haproxy: bool,
-    /// File with the agents' token for workers (`http.worker_token`): viewers over RTSP then get what was recorded when a node dies
+    /// File with the agents' token for workers (`http.worker_token`): viewers over RTSP then get what was recorded when a node dies,
+    /// and the fleet is told who comes here
     /// [default: worker.token in /etc/mtxfleet-lb, or else in /etc/mtxfleet, if it can be read].
     #[arg(long, value_name = "FILE")]
     worker_token_file: Option<PathBuf>,

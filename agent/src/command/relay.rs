@@ -48,13 +48,13 @@ pub struct Relay {
     /// Streams are read as worker PREFIX.STREAM; no two relays of a fleet may have the same.
     #[arg(long, default_value = "relay")]
     worker_prefix: String,
-    /// Move through the stable URL instead of to the nodes' own addresses.
+    /// Move through the stable URL instead of to the nodes' own addresses: where only that is reached, it spares 5 s in each drain.
     #[arg(long)]
     via_stable_url: bool,
     /// Where local readers connect. Keep it on loopback: it asks for no password.
     #[arg(long, default_value = "127.0.0.1:8654")]
     listen: SocketAddr,
-    /// Newest first, in seconds: a slow reader has frames left out, so that what it is sent is at most so old.
+    /// Newest first, in seconds: a slow reader has frames left out, so that what it is sent is at most so old. No recordings are read.
     #[arg(long, value_name = "SECONDS", value_parser = latest)]
     latest: Option<Duration>,
     /// Where Prometheus finds the relay's figures, such as 127.0.0.1:9101; without it, nowhere.

@@ -1,4 +1,4 @@
-//! The cluster key is replaced as `docs/ref/config.md` says, while a camera publishes and a worker reads.
+//! The cluster key is replaced as `docs/security.md` says, while a camera publishes and a worker reads.
 
 use std::path::Path;
 

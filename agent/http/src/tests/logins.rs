@@ -68,7 +68,7 @@ fn two_tokens_are_good_at_once_until_the_old_one_is_taken_away() {
     assert!(!opens("old") && opens("new"));
 }
 
-/// The steps of `docs/ref/config.md`, taken node by node: neighbours are one step apart at most.
+/// The steps of `docs/security.md`, taken node by node: neighbours are one step apart at most.
 #[tokio::test]
 async fn agents_know_each_other_at_each_step_of_replacing_the_cluster_key() {
     install_crypto();

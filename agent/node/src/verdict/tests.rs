@@ -495,12 +495,9 @@ fn frames_that_a_worker_missed_by_a_drain_are_in_its_record_and_those_of_before_
 }
 
 #[test]
-fn every_problem_has_a_name_of_its_own_and_a_runbook() {
+fn every_problem_has_a_name_of_its_own() {
     let names: BTreeSet<&str> = ALL.iter().map(|kind| kind.id).collect();
     assert_eq!(names.len(), ALL.len());
-    let runbook = include_str!("../../../../docs/guide/runbook.md");
-    let headings: BTreeSet<&str> = runbook.lines().filter_map(|line| line.strip_prefix("### ")).collect();
-    assert_eq!(headings, names, "headings of docs/guide/runbook.md");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::every_metric;
 
 const RULES: &str = include_str!("../../../../../docs/ref/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../../../docs/ref/dashboard.json");
-const RUNBOOK: &str = include_str!("../../../../../docs/guide/runbook.md");
+const HEALTH: &str = include_str!("../../../../../docs/guide/health.md");
 
 /// What of `text` no agent exports: names, and labels or values in selectors.
 fn not_exported(text: &str, exported: &str) -> Vec<String> {
@@ -52,22 +52,19 @@ async fn every_rule_and_panel_asks_for_what_agents_export() {
 
 #[test]
 fn every_alert_has_its_place_in_the_runbook() {
-    let anchor = |heading: &str| heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    let anchors: Vec<String> = RUNBOOK.lines().filter(|line| line.starts_with("##")).map(anchor).collect();
     for rule in RULES.split("- alert: ").skip(1) {
         let name = rule.lines().next().unwrap_or_default();
-        let (_, place) = rule.split_once("docs/guide/runbook.md#").unwrap_or_else(|| panic!("{name} has no runbook"));
+        let (_, place) = rule.split_once("docs/guide/").unwrap_or_else(|| panic!("{name} has no runbook"));
         let place = place.split('"').next().unwrap_or_default();
-        if place == "{{ $labels.problem }}" {
-            // `every_problem_has_a_name_of_its_own_and_a_runbook` holds these.
+        if place == "runbook.md#{{ $labels.problem }}" {
             assert!(rule.contains("expr: mtxfleet:problems{"), "{name} has no such label");
             assert!(
                 !rule.contains("        for:") && rule.contains("keep_firing_for: 1m"),
                 "{name} comes late, or flaps"
             );
         } else {
-            assert!(anchors.iter().any(|anchor| anchor == place), "{name}: {place} is no heading");
-            assert!(RUNBOOK.contains(&format!("| `{name}` |")), "{name} is not in the runbook");
+            assert!(place == "health.md#alerts" && HEALTH.contains("\n## Alerts\n"), "{name}: {place} is no heading");
+            assert!(HEALTH.contains(&format!("| `{name}` |")), "{name} is not in the runbook");
         }
     }
 }
