@@ -19,7 +19,7 @@ use clap::{CommandFactory as _, Parser};
 pub(crate) enum Command {
     /// Set this machine up as a node: writes its configuration, its secrets and mediamtx.yml.
     Init(init::Init),
-    /// Print what another machine needs to join this one's fleet; `mtxfleet init --from` takes it.
+    /// Print what another machine needs to join this one's fleet; `mtxfleet init --from -` takes it.
     Invite(init::Invite),
     /// Run beside a MediaMTX server.
     Agent(agent::Agent),

@@ -49,7 +49,6 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("install ", "packaging/tests/image_test.py", ""),
     ("cp /usr/share/doc/mtxfleet/", "packaging/deb.sh", "docs/ref/* \"$documentation\""),
     ("systemctl ", "packaging/tests/image_test.py", ""),
-    ("journalctl ", "packaging/tests/image_test.py", ""),
     ("mtxfleet init", "packaging/tests/image_test.py", "mtxfleet init --role ingestion --advertise"),
     ("ssh root@10.0.0.5 mtxfleet invite", "packaging/tests/image_test.py", "mtxfleet invite | mtxfleet init --from - "),
     ("curl -L https://github.com/bluenviron", "tests/src/server_binary.rs", "bluenviron/mediamtx/releases/download"),

@@ -9,7 +9,7 @@ use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 
-use super::Listing;
+use super::{Driver, Listing};
 
 /// Of the contract; raised when an old program would misread a call.
 const VERSION: u32 = 1;
@@ -52,8 +52,15 @@ impl Exec {
     pub(super) const fn new(cluster: ClusterName, list: Vec<String>, grow: Vec<String>, end: Vec<String>) -> Self {
         Self { cluster, list, grow, end }
     }
+}
 
-    pub(super) async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+#[async_trait::async_trait]
+impl Driver for Exec {
+    fn is_slow(&self) -> bool {
+        true
+    }
+
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
         // By its key: what is said here is in decisions, which everybody may read, and the arguments may hold a secret.
         let (shown, command) = match call {
             CloudCall::Describe => ("cloud.list", &self.list),

@@ -13,6 +13,7 @@ mod aws;
 #[cfg(not(feature = "aws"))]
 #[path = "no_aws.rs"]
 mod aws;
+mod driver;
 mod exec;
 mod local;
 pub mod settings;
@@ -36,9 +37,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use crate::settings::{CloudDriver, Machine};
-use aws::AwsSide;
-use exec::Exec;
-use local::Local;
+use driver::Driver;
 pub use stats::{CloudStats, FIGURES};
 
 /// For a command that lists.
@@ -141,20 +140,13 @@ pub fn role_of_machine<Signer>(
 /// Gives calls to the cloud. Nothing here waits.
 #[derive(Debug, Clone)]
 pub struct CloudHandle {
-    driver: Driver,
+    driver: Arc<dyn Driver>,
     clock: Clock,
     stats: Arc<CloudStats>,
     events: mpsc::Sender<Event>,
     /// Whether this node is the orchestrator of its role.
     acts: watch::Sender<bool>,
     command_within: Duration,
-}
-
-#[derive(Debug, Clone)]
-enum Driver {
-    Local(Local),
-    Exec(Exec),
-    Aws(AwsSide),
 }
 
 impl CloudHandle {
@@ -167,13 +159,7 @@ impl CloudHandle {
         clock: Clock,
     ) -> anyhow::Result<(Self, mpsc::Receiver<Event>)> {
         let (events, receiver) = mpsc::channel(EVENTS_WAITING);
-        let driver = match driver {
-            CloudDriver::Local { url } => Driver::Local(Local::new(url)?),
-            CloudDriver::Exec { list, grow, end } => {
-                Driver::Exec(Exec::new(cluster.clone(), list.clone(), grow.clone(), end.clone()))
-            }
-            CloudDriver::Aws(aws) => Driver::Aws(AwsSide::start(aws, cluster, role, events.clone())?),
-        };
+        let driver = driver::start(driver, cluster, role, events.clone())?;
         let acts = watch::channel(false).0;
         let cloud = Self { driver, clock, stats: Arc::default(), events, acts, command_within: COMMAND_WITHIN };
         Ok((cloud, receiver))
@@ -200,10 +186,10 @@ impl CloudHandle {
 
     /// The answer comes within [`CALL_WITHIN`], as [`Event::HookAnswered`].
     pub fn answer_hook(&self, ask: HookAsk) {
-        let Self { driver: Driver::Aws(aws), events, .. } = self.clone() else { return };
+        let Self { driver, events, .. } = self.clone();
         tokio::spawn(async move {
             let number = ask.number;
-            let answer = tokio::time::timeout(CALL_WITHIN, aws.answer_hook(ask)).await;
+            let answer = tokio::time::timeout(CALL_WITHIN, driver.answer_hook(ask)).await;
             let answer: Result<HookAnswer, _> = answer.unwrap_or(Err(CloudError::TimedOut));
             if let Err(error) = &answer {
                 tracing::warn!(%error, "the group's hook was not answered; it is tried again");
@@ -219,23 +205,17 @@ impl CloudHandle {
 
     /// For balancers that ask nobody, and have to be told.
     pub fn set_word(&self, word: BalancerWord) {
-        if let Driver::Aws(aws) = &self.driver {
-            aws.set_word(word);
-        }
+        self.driver.set_word(word);
     }
 
     /// For the same, of an ill node: whether newcomers are to come here all the same.
     pub fn set_needed(&self, is_needed: Option<bool>) {
-        if let Driver::Aws(aws) = &self.driver {
-            aws.set_needed(is_needed);
-        }
+        self.driver.set_needed(is_needed);
     }
 
     /// Machines whose agents are alive, and answer for themselves, and others that were replaced, for which nobody does.
     pub fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
-        if let Driver::Aws(aws) = &self.driver {
-            aws.set_heard(live, replaced);
-        }
+        self.driver.set_heard(live, replaced);
     }
 
     #[must_use]
@@ -250,14 +230,8 @@ impl CloudHandle {
         }
         let CloudAsk { number, role, call, not_after } = ask;
         let within = self.command_within * if call == CloudCall::Describe { 1 } else { TIMES_TO_ACT };
-        let called = async {
-            match &self.driver {
-                Driver::Local(local) => local.call(role, &call).await,
-                Driver::Exec(exec) => exec.call(role, &call).await,
-                Driver::Aws(aws) => aws.call(role, &call).await,
-            }
-        };
-        if !matches!(self.driver, Driver::Exec(_)) {
+        let called = self.driver.call(role, &call);
+        if !self.driver.is_slow() {
             return tokio::time::timeout(CALL_WITHIN, called).await.unwrap_or(Err(CloudError::TimedOut));
         }
         // Dropped, a command is killed with all that it began.

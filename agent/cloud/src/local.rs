@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::json;
 use url::Url;
 
-use super::Listing;
+use super::{Driver, Listing};
 
 #[derive(Debug, Clone)]
 pub(super) struct Local {
@@ -27,8 +27,11 @@ impl Local {
         let client = Client::builder().pool_max_idle_per_host(0).no_proxy().build()?;
         Ok(Self { client, url: url.as_str().trim_end_matches('/').to_owned() })
     }
+}
 
-    pub(super) async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+#[async_trait::async_trait]
+impl Driver for Local {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
         let group = format!("{}/v1/groups/{role}", self.url);
         let request = match call {
             CloudCall::Describe => self.client.get(group),

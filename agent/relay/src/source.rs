@@ -101,6 +101,12 @@ impl Source {
         });
     }
 
+    /// Whether somebody is served, or waits for a stream to open.
+    #[must_use]
+    pub fn is_in_use(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
     /// Streams that are open, by name.
     #[must_use]
     pub fn status(&self) -> Vec<StreamStatus> {

@@ -158,7 +158,7 @@ impl Resolver {
     pub fn relay(&self, max_streams: Option<usize>) {
         let Relays { now, earlier } = &mut *self.shared.relays();
         if now.as_ref().map(|(most, _)| *most) != max_streams {
-            earlier.retain(|source| source.totals().streams > 0);
+            earlier.retain(|source| source.is_in_use());
             earlier.extend(now.take().map(|(_, source)| source));
             let source =
                 |most| relaying::source(most, &self.shared.settings, self.owners.subscribe(), self.shared.local);
@@ -170,7 +170,7 @@ impl Resolver {
     #[must_use]
     pub fn carries_streams(&self) -> bool {
         let Relays { now, earlier } = &*self.shared.relays();
-        now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.totals().streams > 0)
+        now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
     }
 
     #[must_use]

@@ -145,13 +145,13 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
         )
         .required("prod", parsed::<ClusterName>);
     let key = section.key("key", "Encrypts gossip, and gives the fleet's own logins and certificates. This or `key_file` is required; `openssl \
-         rand -hex 32` makes one.").secret("key_file", "64 hexadecimal digits", ClusterKey::from_hex);
+         rand -hex 32` makes one.").secret("key_file", "8f3a...", ClusterKey::from_hex);
     if key.is_some_and(|key| key.is_none()) {
         section.absent_key("key", "is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file");
     }
     let next_key = section
         .key("next_key", "Accepted beside `key`, while that is [replaced](../security.md#replace-a-credential).")
-        .secret("next_key_file", "64 hexadecimal digits", ClusterKey::from_hex);
+        .secret("next_key_file", "8f3a...", ClusterKey::from_hex);
     let min_ingestion = section
         .key(
             "min_ingestion",

@@ -13,6 +13,7 @@ mod targets;
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Metadata};
@@ -25,6 +26,7 @@ use mtxfleet_wire::{ClusterName, ImageId, InstanceId, Role};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
 use targets::Said;
 
@@ -61,13 +63,25 @@ impl AwsSide {
         tokio::spawn(targets::follow(aws.clone(), is_launched, said, until, events));
         Ok(Self { aws, says, launched, newcomers_until })
     }
+}
 
-    pub(super) async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
+pub(super) fn driver(
+    config: &AwsCloud,
+    cluster: &ClusterName,
+    role: Role,
+    events: mpsc::Sender<Event>,
+) -> anyhow::Result<Arc<dyn Driver>> {
+    Ok(Arc::new(AwsSide::start(config, cluster, role, events)?))
+}
+
+#[async_trait::async_trait]
+impl Driver for AwsSide {
+    async fn call(&self, role: Role, call: &CloudCall) -> Result<CloudAnswer, CloudError> {
         self.aws.call(role, call).await
     }
 
     /// A machine that newcomers are still sent to stays, though it is drained: those who find nobody there wait for long.
-    pub(super) async fn answer_hook(&self, ask: HookAsk) -> Result<HookAnswer, CloudError> {
+    async fn answer_hook(&self, ask: HookAsk) -> Result<HookAnswer, CloudError> {
         if ask.hook == Hook::End {
             self.launched.send_replace(true);
         }
@@ -85,15 +99,15 @@ impl AwsSide {
         answer
     }
 
-    pub(super) fn set_word(&self, word: BalancerWord) {
+    fn set_word(&self, word: BalancerWord) {
         self.says.send_modify(|said| said.word = Some(word));
     }
 
-    pub(super) fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
+    fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         self.aws.heard(live, replaced);
     }
 
-    pub(super) fn set_needed(&self, is_needed: Option<bool>) {
+    fn set_needed(&self, is_needed: Option<bool>) {
         self.says.send_if_modified(|said| std::mem::replace(&mut said.is_needed, is_needed) != is_needed);
     }
 }

@@ -142,7 +142,7 @@ mod tests {
         let own = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&own, "hlsEncryption: yes\nhlsServerCert: /etc/ssl/live.pem\n").expect("written");
         let named = format!("own_settings = {:?}", own.path());
-        let with_own = format!("{example}{named}");
+        let with_own = format!("{example}hls = \"[::]:3\"\n{named}");
         assert_eq!(files(&with_own), ["/etc/mtxfleet/tls.crt", "/etc/ssl/live.pem"]);
     }
 }
