@@ -110,14 +110,35 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
         }
         url => Ok(url),
     };
-    let origins = section.key("origins", "Sites whose pages may play by HLS and WebRTC, beside the fleet's own; `*` for all. Without the key all may, \
-         unless the fleet is `strict`.").list(&["https://app.example"], origin).map(|origins| section.has("origins").then_some(origins));
-    let balancers = section.key("balancers", "Load balancers that tell [where their clients come from](../guide/balancers.md#client-addresses). Required, \
-         if only as `[]`, where a user has `networks`.").list(&["10.0.0.3"], |text| text.parse::<Network>());
-    let http = section.key("http", "A [login server](../security.md#your-own-login-server), asked as MediaMTX would ask it about whoever is no \
-         user here.").optional("https://login.example/mediamtx", http_url);
-    let jwks = section.key("jwks", "The keys that JSON web tokens are signed with (RS, PS, ES256, ES384, EdDSA). One that is taken away is good \
-         for 5 minutes more; a new one within 2 s.").optional("https://id.example/jwks", http_url);
+    let origins = section
+        .key(
+            "origins",
+            "Sites whose pages may play by HLS and WebRTC, beside the fleet's own; `*` for all. Without the key \
+             all may, unless the fleet is `strict`.",
+        )
+        .list(&["https://app.example"], origin)
+        .map(|origins| section.has("origins").then_some(origins));
+    let balancers = section
+        .key(
+            "balancers",
+            "Load balancers that tell [where their clients come from](../guide/balancers.md#client-addresses). \
+             Required, if only as `[]`, where a user has `networks`.",
+        )
+        .list(&["10.0.0.3"], |text| text.parse::<Network>());
+    let http = section
+        .key(
+            "http",
+            "A [login server](../security.md#your-own-login-server), asked as MediaMTX would ask it about whoever \
+             is no user here.",
+        )
+        .optional("https://login.example/mediamtx", http_url);
+    let jwks = section
+        .key(
+            "jwks",
+            "The keys that JSON web tokens are signed with (RS, PS, ES256, ES384, EdDSA). One that is taken away \
+             is good for 5 minutes more; a new one within 2 s.",
+        )
+        .optional("https://id.example/jwks", http_url);
     let issuer = section.key("jwt_issuer", "The `iss` that tokens must have.").optional("https://id.example", text);
     let audience = section.key("jwt_audience", "The `aud` that tokens must have.").optional("mediamtx", text);
     let claim = section
@@ -133,8 +154,8 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
     let open = section
         .key(
             "open",
-            "`true`: everybody may publish and watch, so that users can get their logins before the fleet is closed. \
-         `false`: only users may, also while there is none.",
+            "`true`: everybody may publish and watch, so that users can get their logins before the fleet is \
+             closed. `false`: only users may, also while there is none.",
         )
         .optional_flag();
     let tables = section.tables("user");
@@ -208,7 +229,7 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         .key(
             "networks",
             "Where it may come from; with none, anywhere. The client's own address counts, never that of one of \
-         `balancers`.",
+             `balancers`.",
         )
         .list(&["10.1.0.0/16"], |text| text.parse::<Network>());
     let publish = section.key("publish", "Streams that it may publish.").list(&["gate/*"], streams);

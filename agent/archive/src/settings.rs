@@ -21,8 +21,14 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
          machine](../guide/cameras.md#recordings-that-outlive-their-machine). Alike on every node.",
     );
     let example = "https://s3.eu-central-1.amazonaws.com/recordings";
-    let url = section.key("url", "`https://HOST/BUCKET` or `https://BUCKET.HOST`, also with a folder behind it; reached by `HTTPS_PROXY`, if \
-         set. Ingestion nodes need `mediamtx.recording_dir`, too.").otherwise("required in this section").optional(example, bucket);
+    let url = section
+        .key(
+            "url",
+            "`https://HOST/BUCKET` or `https://BUCKET.HOST`, also with a folder behind it; reached by \
+             `HTTPS_PROXY`, if set. Ingestion nodes need `mediamtx.recording_dir`, too.",
+        )
+        .otherwise("required in this section")
+        .optional(example, bucket);
     let region = section
         .key("region", "Which requests are signed for; `us-east-1` where no cloud says it.")
         .otherwise("that of the machine")

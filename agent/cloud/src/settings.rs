@@ -168,8 +168,8 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
 
 fn aws(section: &Section<'_>, machine: Option<&Machine>) -> Option<AwsCloud> {
     section.about(
-        "With driver `aws` the metadata service gives what is absent of `node.id`, `advertise`, `zone`, `instance` \
-         and `mediamtx.webrtc_public`.",
+        "With driver `aws` the metadata service gives what is absent of `node.id`, `advertise`, `zone`, \
+         `instance` and `mediamtx.webrtc_public`.",
     );
     let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
     let metadata_url = url("metadata_url", "Another metadata service; also `AWS_EC2_METADATA_SERVICE_ENDPOINT`.");

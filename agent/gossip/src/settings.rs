@@ -64,18 +64,30 @@ pub fn gossip(section: &Section<'_>, node: Option<&str>) -> Option<GossipSection
         .key("advertise", "Where other nodes reach it.")
         .otherwise("`node.advertise` and the port of `listen`")
         .optional("10.0.0.7:7946", is_host_port);
-    let seeds = section.key("seeds", "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or finds \
-         them in Redis.").list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| parsed::<Seed>(text).map(|_| text.trim().to_owned()));
+    let seeds = section
+        .key(
+            "seeds",
+            "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or \
+             finds them in Redis.",
+        )
+        .list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| {
+            parsed::<Seed>(text).map(|_| text.trim().to_owned())
+        });
     let interval = section.key("interval", "Time between two rounds.").duration("200ms", "20ms"..="10s");
     let suspect_phi = section
         .key(
             "suspect_phi",
-            "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; who \
-         counts as failed does not depend on it.",
+            "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; \
+             who counts as failed does not depend on it.",
         )
         .number(8.0, 1.0..=100.0);
-    let dead_after = section.key("dead_after", "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node suspects it, \
-         too.").duration("4s", "500ms"..="10m");
+    let dead_after = section
+        .key(
+            "dead_after",
+            "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node \
+             suspects it, too.",
+        )
+        .duration("4s", "500ms"..="10m");
     let dead_node_grace = section
         .key("dead_node_grace", "A dead node is forgotten after this. Longer than `dead_after`.")
         .duration("15m", "10s"..="7d");

@@ -14,7 +14,7 @@ use super::error::ApiError;
 /// Shorter ones are not counted: there are no more of them than connections.
 const LONG: usize = 64 * 1024;
 
-/// Clones are the same room.
+/// Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Budget {
     /// Bytes.

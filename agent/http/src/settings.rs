@@ -28,8 +28,13 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     let default = "`http://`, `node.advertise` and the port of `listen`";
     let advertise =
         section.key("advertise", "How others reach it.").otherwise(default).optional("http://10.0.0.7:8780", http_url);
-    let tokens = section.key("token", "For operators, as `Authorization: Bearer` of whatever changes something: 16 to 512 visible ASCII characters, \
-         or a list of such texts. Without one nothing can be changed over HTTP.").secrets("token_file", "a long random text", token);
+    let tokens = section
+        .key(
+            "token",
+            "For operators, as `Authorization: Bearer` of whatever changes something: 16 to 512 visible ASCII \
+             characters, or a list of such texts. Without one nothing can be changed over HTTP.",
+        )
+        .secrets("token_file", "a long random text", token);
     let worker_tokens = section
         .key("worker_token", "The same for workers and relays: good for their reports, and for recordings.")
         .secrets("worker_token_file", "a long random text", token);
@@ -37,8 +42,13 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     let tls_listen = section
         .key("tls_listen", "The API and the status page through TLS, for people and scripts.")
         .optional("0.0.0.0:8743", socket);
-    let certificate = section.key("certificate", "For `tls_listen`, in PEM: the server's certificate, then those that vouch for it. It is read again when it \
-         changes.").optional("/etc/mtxfleet/tls.crt", beside);
+    let certificate = section
+        .key(
+            "certificate",
+            "For `tls_listen`, in PEM: the server's certificate, then those that vouch for it. It is read again \
+             when it changes.",
+        )
+        .optional("/etc/mtxfleet/tls.crt", beside);
     let key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
     let tls = match (tls_listen?, certificate?, key?) {
         (None, None, None) => None,

@@ -19,10 +19,20 @@ pub struct Balancer {
 
 /// `node`: `node.advertise`, where that is good.
 pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Option<Balancer> {
-    let names = section.key("names", "Under which cameras and viewers reach the fleet. Looked up each minute: one that leads to no load balancer \
-         is [a problem](../guide/runbook.md#name_astray).").list(&["live.example"], host_name);
-    let addresses = section.key("addresses", "Where `names` are to lead, if not to where HAProxy asks the agents from: an address that moves between two \
-         balancers, or an outer one.").list(&["10.0.0.3"], |text| text.parse::<Network>());
+    let names = section
+        .key(
+            "names",
+            "Under which cameras and viewers reach the fleet. Looked up each minute: one that leads to no load \
+             balancer is [a problem](../guide/runbook.md#name_astray).",
+        )
+        .list(&["live.example"], host_name);
+    let addresses = section
+        .key(
+            "addresses",
+            "Where `names` are to lead, if not to where HAProxy asks the agents from: an address that moves \
+             between two balancers, or an outer one.",
+        )
+        .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let section = section.table("haproxy");
     let agent_check = section
         .key("agent_check", "Where HAProxy's agent checks are answered; `[::]` as for gossip.")
@@ -30,8 +40,8 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Option<Balancer> {
     let expected_pollers = section
         .key(
             "expected_pollers",
-            "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for those \
-         that asked three times in a row, and 10 s for whoever connected.",
+            "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for \
+             those that asked three times in a row, and 10 s for whoever connected.",
         )
         .list(&["lb-1/distribution_rtsp/dist-1"], |text| {
             let text = text.trim();

@@ -99,29 +99,49 @@ pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
         let (here, other) = if section.has("user") { ("user", "password") } else { ("password", "user") };
         section.refuse(here, format!("stands without {other}; write both or none"));
     }
-    let sample_every = section.key("sample_every", "Time between two looks at the server. It is never more than 3 s, whatever stands here: other nodes forget a \
-         figure after 10 s.").duration("1s", "100ms"..="1m");
+    let sample_every = section
+        .key(
+            "sample_every",
+            "Time between two looks at the server. It is never more than 3 s, whatever stands here: other nodes \
+             forget a figure after 10 s.",
+        )
+        .duration("1s", "100ms"..="1m");
     let timeout = section.key("timeout", "Bound on one look, and on one disconnection.").duration("2s", "100ms"..="1m");
     let capacity =
         section.key("capacity", "Outbound rate that this node is meant to carry at most.").bitrate("1Gbit/s");
     let readers = [("worker", AnonymousRtsp::Worker), ("viewer", AnonymousRtsp::Viewer)];
-    let rtsp_readers = section.key("rtsp_readers", "What a drain takes an RTSP reader for that does not use the library: it is cut off in phase 3, or in phase \
-         4.").choice(&readers);
+    let rtsp_readers = section
+        .key(
+            "rtsp_readers",
+            "What a drain takes an RTSP reader for that does not use the library: it is cut off in phase 3, or in \
+             phase 4.",
+        )
+        .choice(&readers);
     let rendered = server_file(section);
-    let recording_dir = section.key("recording_dir", "Where it records. The disk is watched, and the agent must be able to read the files, which it hands out to \
-         workers.").optional("/var/lib/mtxfleet/recordings", path);
+    let recording_dir = section
+        .key(
+            "recording_dir",
+            "Where it records. The disk is watched, and the agent must be able to read the files, which it hands \
+             out to workers.",
+        )
+        .optional("/var/lib/mtxfleet/recordings", path);
     let min_disk_free = section
         .key("min_disk_free", "With less free on that disk the node gets nobody new; what runs goes on.")
         .text("1GiB", units::size);
     let restart_command = section
         .key(
             "restart_command",
-            "Starts MediaMTX again when it is [ill](../guide/health.md#ill-nodes): run as the agent's user, without a \
-         shell, for 25 s at most.",
+            "Starts MediaMTX again when it is [ill](../guide/health.md#ill-nodes): run as the agent's user, \
+             without a shell, for 25 s at most.",
         )
         .list(&["systemctl", "restart", "mediamtx"], not_empty);
-    let restart_back_off = section.key("restart_back_off", "From the first restart to the second; three times as long to the third and last. Without a command, an ill \
-         node asks to be replaced after four times as long.").duration("30s", "100ms"..="10m");
+    let restart_back_off = section
+        .key(
+            "restart_back_off",
+            "From the first restart to the second; three times as long to the third and last. Without a command, \
+             an ill node asks to be replaced after four times as long.",
+        )
+        .duration("30s", "100ms"..="10m");
     let disk_patience = section
         .key("disk_patience", "With a full disk the node asks to be replaced after so long.")
         .duration("10m", "1s"..="1d");

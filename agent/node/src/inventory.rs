@@ -367,13 +367,14 @@ fn camera(section: &Section<'_>) -> (Option<StreamName>, Option<Camera>) {
 
 fn named_camera(section: &Section<'_>, name: Option<StreamName>) -> Option<Camera> {
     section.about(
-        "A camera that the fleet pulls. It stands in the fleet's settings or in an [inventory](cameras.md), never in \
-         `agent.toml`.",
+        "A camera that the fleet pulls. It stands in the fleet's settings or in an [inventory](cameras.md), \
+         never in `agent.toml`.",
     );
     let url = section
         .key(
             "url",
-            "`rtsp://` or `rtsps://`, without a login. Write a `#` as `%23`, and a `%` that begins no escape as `%25`.",
+            "`rtsp://` or `rtsps://`, without a login. Write a `#` as `%23`, and a `%` that begins no escape as \
+             `%25`.",
         )
         .required("rtsp://10.1.1.20:554/stream1", camera_url);
     let as_it_stands = |text: &str| Ok(text.to_owned());

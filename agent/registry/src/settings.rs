@@ -50,20 +50,28 @@ impl RegistrySection {
 
 pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
     section.about("[Redis](registry.md), where orchestrators are elected and the outside world sees the fleet.");
-    let url = section.key("url", "`redis://[USER:PASSWORD@]HOST:PORT[/DB]`, `rediss://` for TLS, or [Sentinels](registry.md); write an `@` in \
-         the password as `%40`. Without it the fleet works by gossip alone.").optional("redis://10.0.0.5:6379", |text| {
-        // The text is not repeated in the error: it may hold a password.
-        let wrong = "is no Redis address; write for example \"redis://10.0.0.5:6379\", rediss:// for TLS, or \
+    let url = section
+        .key(
+            "url",
+            "`redis://[USER:PASSWORD@]HOST:PORT[/DB]`, `rediss://` for TLS, or [Sentinels](registry.md); write an \
+             `@` in the password as `%40`. Without it the fleet works by gossip alone.",
+        )
+        .optional("redis://10.0.0.5:6379", |text| {
+            // The text is not repeated in the error: it may hold a password.
+            let wrong = "is no Redis address; write for example \"redis://10.0.0.5:6379\", rediss:// for TLS, or \
                      redis+sentinel://HOST:PORT,HOST:PORT/NAME";
-        let scheme = text.split_once("://").map(|(scheme, _)| scheme.strip_suffix("+sentinel").unwrap_or(scheme));
-        let fits = matches!(scheme, Some("redis" | "rediss")) && Redis::open(text, None).is_ok();
-        if fits { Ok(Secret::new(text)) } else { Err(wrong.to_owned()) }
-    });
-    let authority = section.key("authority", "Who may vouch for a server behind `rediss://`, in PEM, in the place of those that this machine trusts; read \
-         again for each connection. A self-signed certificate needs `basicConstraints=critical,CA:FALSE` and a \
-         `subjectAltName`.").optional("/etc/mtxfleet/redis-ca.pem", |text| {
-        path(text).map(|path| section.folder().join(path))
-    });
+            let scheme = text.split_once("://").map(|(scheme, _)| scheme.strip_suffix("+sentinel").unwrap_or(scheme));
+            let fits = matches!(scheme, Some("redis" | "rediss")) && Redis::open(text, None).is_ok();
+            if fits { Ok(Secret::new(text)) } else { Err(wrong.to_owned()) }
+        });
+    let authority = section
+        .key(
+            "authority",
+            "Who may vouch for a server behind `rediss://`, in PEM, in the place of those that this machine \
+             trusts; read again for each connection. A self-signed certificate needs \
+             `basicConstraints=critical,CA:FALSE` and a `subjectAltName`.",
+        )
+        .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.folder().join(path)));
     if let (Some(url), Some(Some(file))) = (&url, &authority) {
         match url.as_ref().map(|url| Redis::open(url.expose(), Some(file))) {
             None => section.refuse("authority", "does nothing without registry.url; write that, or take it away"),
@@ -76,12 +84,17 @@ pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
     let lease_ttl = section
         .key(
             "lease_ttl",
-            "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and a \
-         second. With a `[cloud]` 5 s at least.",
+            "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and \
+             a second. With a `[cloud]` 5 s at least.",
         )
         .duration("6s", "1s"..="1m");
-    let wait_replicas = section.key("wait_replicas", "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and has two \
-         replicas: with one, nobody leads while that is away.").integer(0, 0..=16);
+    let wait_replicas = section
+        .key(
+            "wait_replicas",
+            "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and \
+             has two replicas: with one, nobody leads while that is away.",
+        )
+        .integer(0, 0..=16);
     Some(RegistrySection {
         url: url?,
         authority: authority?,

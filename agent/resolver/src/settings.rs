@@ -67,7 +67,8 @@ pub fn resolver(section: &Section<'_>) -> Option<ResolverSection> {
     let hold = section
         .key(
             "hold",
-            "A question about a stream without an owner waits so long for one. MediaMTX itself gives up after 10 s.",
+            "A question about a stream without an owner waits so long for one. MediaMTX itself gives up after 10 \
+             s.",
         )
         .duration("8s", "0s"..="9500ms");
     let max_connections = section
@@ -82,7 +83,7 @@ pub fn distribution(section: &Section<'_>) -> Option<Distribution> {
         .key(
             "source",
             "MediaMTX pulls a stream from its owner, or the agent does and serves it: [which to \
-         choose](../guide/cameras.md#redirected-or-relayed). Nodes may differ.",
+             choose](../guide/cameras.md#redirected-or-relayed). Nodes may differ.",
         )
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section

@@ -33,8 +33,8 @@ pub(super) fn cameras(
     of_fleet: bool,
 ) -> Option<Option<Cameras>> {
     section.about(
-        "Ingestion nodes only: where the cameras stand that the fleet [pulls](../guide/cameras.md), and how they \
-         move.",
+        "Ingestion nodes only: where the cameras stand that the fleet [pulls](../guide/cameras.md), and how \
+         they move.",
     );
     let file = section
         .key(
@@ -52,8 +52,8 @@ pub(super) fn cameras(
     let let_go_after = section
         .key(
             "let_go_after",
-            "The next owner has delivered for so long when the old one lets go. It records from its first keyframe on: \
-         choose more than the time between two.",
+            "The next owner has delivered for so long when the old one lets go. It records from its first \
+             keyframe on: choose more than the time between two.",
         )
         .duration("3s", "0s"..="10m");
     let (file, redis) = (file?, redis?);

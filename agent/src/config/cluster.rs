@@ -93,8 +93,8 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     let state_dir = state_dir(section);
     let advertise = section.key(
         "advertise",
-        "IP address or name at which other nodes, workers and load balancers reach this node. A name must not be \
-         loopback on the node itself, as Debian has it for a machine's own.",
+        "IP address or name at which other nodes, workers and load balancers reach this node. A name must not \
+         be loopback on the node itself, as Debian has it for a machine's own.",
     );
     let advertise = match machine {
         Some(machine) => advertise.optional("10.0.0.7", host).map(|own| own.unwrap_or_else(|| machine.address.clone())),
@@ -130,8 +130,8 @@ pub(super) fn state_dir(section: &Section<'_>) -> Option<PathBuf> {
     section
         .key(
             "state_dir",
-            "What outlasts a restart: the fleet's settings, a drain under way. What another node wrote there, as in an \
-         image of its machine, is put aside in `of-another-node`.",
+            "What outlasts a restart: the fleet's settings, a drain under way. What another node wrote there, as \
+             in an image of its machine, is put aside in `of-another-node`.",
         )
         .text("/var/lib/mtxfleet", path)
 }
@@ -141,11 +141,17 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let name = section
         .key(
             "name",
-            "Prefix of every key in Redis, of up to 64 of `A-Z a-z 0-9 . _ - ~`. Gossip of other clusters is refused.",
+            "Prefix of every key in Redis, of up to 64 of `A-Z a-z 0-9 . _ - ~`. Gossip of other clusters is \
+             refused.",
         )
         .required("prod", parsed::<ClusterName>);
-    let key = section.key("key", "Encrypts gossip, and gives the fleet's own logins and certificates. This or `key_file` is required; `openssl \
-         rand -hex 32` makes one.").secret("key_file", "8f3a...", ClusterKey::from_hex);
+    let key = section
+        .key(
+            "key",
+            "Encrypts gossip, and gives the fleet's own logins and certificates. This or `key_file` is required; \
+             `openssl rand -hex 32` makes one.",
+        )
+        .secret("key_file", "8f3a...", ClusterKey::from_hex);
     if key.is_some_and(|key| key.is_none()) {
         section.absent_key("key", "is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file");
     }
@@ -155,14 +161,25 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let min_ingestion = section
         .key(
             "min_ingestion",
-            "Ingestion nodes that must stay in service: a drain that would leave fewer is refused without `--force`.",
+            "Ingestion nodes that must stay in service: a drain that would leave fewer is refused without \
+             `--force`.",
         )
         .integer(1, 0..=1000);
     let min_distribution = section.key("min_distribution", "The same for distribution nodes.").integer(2, 0..=1000);
-    let starts_closed = section.key("starts_closed", "Nobody gets in without a login until this node has heard which settings the fleet has. `mtxfleet init` sets \
-         it.").flag(false);
-    let starts_strict = section.key("starts_strict", "The default of `strict`. `mtxfleet init` sets it in a new fleet that is not `--open`, and `invite` passes it \
-         on.").flag(false);
+    let starts_closed = section
+        .key(
+            "starts_closed",
+            "Nobody gets in without a login until this node has heard which settings the fleet has. `mtxfleet \
+             init` sets it.",
+        )
+        .flag(false);
+    let starts_strict = section
+        .key(
+            "starts_strict",
+            "The default of `strict`. `mtxfleet init` sets it in a new fleet that is not `--open`, and `invite` \
+             passes it on.",
+        )
+        .flag(false);
     let strict = section
         .key("strict", "The [rules of a new fleet](../security.md#a-strict-fleet).")
         .otherwise("`starts_strict`")
@@ -171,8 +188,8 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let tls = section
         .key(
             "tls",
-            "[TLS between machines](../security.md#tls-between-machines): `on` for RTSP and the agents; `all` for HLS, \
-         WHEP and RTMP, too, which then only `mtxfleet balancer` reaches.",
+            "[TLS between machines](../security.md#tls-between-machines): `on` for RTSP and the agents; `all` for \
+             HLS, WHEP and RTMP, too, which then only `mtxfleet balancer` reaches.",
         )
         .otherwise("`on` where `strict`, else `off`")
         .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)]);

@@ -13,7 +13,8 @@ pub(super) struct DrainSection {
 
 pub(super) fn drain(section: &Section<'_>) -> Option<DrainSection> {
     section.about(
-        "Deadlines and paces of the [five phases](../guide/drain.md#phases). A drain keeps those that it began with.",
+        "Deadlines and paces of the [five phases](../guide/drain.md#phases). A drain keeps those that it \
+         began with.",
     );
     let notice =
         section.key("notice", "Phase 1 waits so long for workers to acknowledge.").duration("3s", "0s"..="10m");
@@ -32,11 +33,16 @@ pub(super) fn drain(section: &Section<'_>) -> Option<DrainSection> {
         .key(
             "viewer_window",
             "Phase 4: time for viewers to leave by themselves, `viewer_cut` included. Those on [the balancer's \
-         page](../guide/players.md) need 20 s.",
+             page](../guide/players.md) need 20 s.",
         )
         .duration("60s", "0s"..="1d");
-    let viewer_cut = section.key("viewer_cut", "The last part of it, in which those left are disconnected, evenly. Where `disconnects_per_second` makes it \
-         longer, it begins earlier, though not in the first 20 s, and may end later.").duration("10s", "0s"..="1d");
+    let viewer_cut = section
+        .key(
+            "viewer_cut",
+            "The last part of it, in which those left are disconnected, evenly. Where `disconnects_per_second` \
+             makes it longer, it begins earlier, though not in the first 20 s, and may end later.",
+        )
+        .duration("10s", "0s"..="1d");
     let disconnects_per_second = section
         .key("disconnects_per_second", "Nobody is disconnected faster, unless the machine is gone before all are.")
         .number(20.0, 0.1..=10_000.0);
@@ -49,12 +55,17 @@ pub(super) fn drain(section: &Section<'_>) -> Option<DrainSection> {
     let camera_deadline = section
         .key(
             "camera_deadline",
-            "Phase 3 of an ingestion node, and any other move of cameras: when none has moved for so long, the rest is \
-         [cut off](../guide/drain.md#an-ingestion-node).",
+            "Phase 3 of an ingestion node, and any other move of cameras: when none has moved for so long, the \
+             rest is [cut off](../guide/drain.md#an-ingestion-node).",
         )
         .duration("5m", "1s"..="1d");
-    let recording_grace = section.key("recording_grace", "Phase 5 of an ingestion node waits so long, at most, for a worker that was cut off or is away, and may want \
-         its recordings.").duration("30s", "0s"..="1d");
+    let recording_grace = section
+        .key(
+            "recording_grace",
+            "Phase 5 of an ingestion node waits so long, at most, for a worker that was cut off or is away, and \
+             may want its recordings.",
+        )
+        .duration("30s", "0s"..="1d");
     let on_complete = section
         .key("on_complete", "Whether the agent ends when the drain has.")
         .choice(&[("stay", false), ("exit", true)]);

@@ -19,8 +19,8 @@ pub(super) fn log(section: &Section<'_>) -> Option<Log> {
     let level = section
         .key(
             "level",
-            "`error`, `warn`, `info`, `debug`, `trace`, `off`, or directives such as `info,mtxfleet=debug`. `RUST_LOG` \
-         takes its place.",
+            "`error`, `warn`, `info`, `debug`, `trace`, `off`, or directives such as `info,mtxfleet=debug`. \
+             `RUST_LOG` takes its place.",
         )
         .text("info", |text| {
             let problem = |error: String| format!("{text:?} is no level: {error}; write for example \"info\"");

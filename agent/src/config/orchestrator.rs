@@ -45,7 +45,13 @@ pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry:
         .key("enabled", "Nodes stand for election, and the elected ones plan. Needs `registry.url`.")
         .otherwise("true with a `[cloud]`")
         .flag(has_cloud);
-    let dry_run = section.key("dry_run", "Decide and record, and do nothing: nothing is launched, drained or replaced, and no drained instance ends.").flag(false);
+    let dry_run = section
+        .key(
+            "dry_run",
+            "Decide and record, and do nothing: nothing is launched, drained or replaced, and no drained instance \
+             ends.",
+        )
+        .flag(false);
     if enabled == Some(true) && !has_registry {
         let because = if section.has("enabled") { "an" } else { "with a [cloud] the fleet sizes itself, and its" };
         let problem = "orchestrator is elected through Redis; set registry.url, or orchestrator.enabled = false";

@@ -35,8 +35,9 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
     let file = section
         .key(
             "file",
-            "`mediamtx.yml`, which the agent then [writes by itself](../guide/configure.md#mediamtxs-own-settings). \
-         `mtxfleet init` sets it; without it `mtxfleet render mediamtx` writes that file.",
+            "`mediamtx.yml`, which the agent then [writes by \
+             itself](../guide/configure.md#mediamtxs-own-settings). `mtxfleet init` sets it; without it `mtxfleet \
+             render mediamtx` writes that file.",
         )
         .optional("/etc/mtxfleet/mediamtx.yml", beside);
     let own_settings = section
@@ -45,8 +46,8 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
     let program = section
         .key(
             "program",
-            "MediaMTX, which has to accept a new `file` before it is written. Where there is none, the old file stays \
-         while MediaMTX runs.",
+            "MediaMTX, which has to accept a new `file` before it is written. Where there is none, the old file \
+             stays while MediaMTX runs.",
         )
         .text("mediamtx", |text| path(text).map(|_| text.to_owned()));
     let address = |key, example, meaning| section.key(key, meaning).optional(example, socket);
@@ -59,8 +60,13 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
         "0.0.0.0:8322",
         "RTSP through TLS. With `cluster.tls` it is served without this key, too, 232 ports below RTSP.",
     );
-    let certificate = section.key("certificate", "For `rtsps`, in PEM, in the place of the fleet's; read again when it changes. Without `cluster.tls` set it \
-         on every node or on none: packets are then 10 bytes smaller.").optional("/etc/mtxfleet/tls.crt", beside);
+    let certificate = section
+        .key(
+            "certificate",
+            "For `rtsps`, in PEM, in the place of the fleet's; read again when it changes. Without `cluster.tls` \
+             set it on every node or on none: packets are then 10 bytes smaller.",
+        )
+        .optional("/etc/mtxfleet/tls.crt", beside);
     let certificate_key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
     let hls = address("hls", "0.0.0.0:8888", "HLS, on distribution nodes.");
     let webrtc = address("webrtc", "0.0.0.0:8889", "WebRTC's signalling, on distribution nodes.");
@@ -79,8 +85,13 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
         address("rtmp", "0.0.0.0:1935", "RTMP, also [through the balancer](../guide/balancers.md#rtmp-srt-moq).");
     let srt = address("srt", "0.0.0.0:8890", "SRT, on UDP.");
     let moq = address("moq", "0.0.0.0:8892", "MoQ, on TCP and UDP, and plain QUIC at the next port.");
-    let record = section.key("record", "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If `own_settings` \
-         turn it off, write `false` here, too.").flag(true);
+    let record = section
+        .key(
+            "record",
+            "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If \
+             `own_settings` turn it off, write `false` here, too.",
+        )
+        .flag(true);
 
     if let (Some(Some(file)), Some(Some(own))) = (&file, &own_settings)
         && file == own
