@@ -288,6 +288,8 @@ async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() 
     let body = Bytes::from(before.to_string());
     let again = async |client: &mut Client| client.post_json("/v3/config/paths/add/cam1", body).await.map(|_| ());
     mediamtx.act(again).await.unwrap();
+    // MediaMTX shows it a moment later. Else `first` would still be at work, and write its file, when `second` is.
+    wait_for("cam1 is there again", async || configured().await.is_some()).await;
     first.check();
     wait_for("cam1 has gone again", async || configured().await.is_none()).await;
 
