@@ -1,4 +1,4 @@
-# Alerts of mtxfleet for Prometheus (rule_files). docs/guide/runbook.md says what to do about each.
+# Alerts of mtxfleet for Prometheus (rule_files). The link of each says what to do about it.
 # Every agent tells its whole fleet's problems, so one of them is enough, and the most of all counts. They are told once they last, so
 # that no rule about them waits. `cluster` is the fleet's `cluster.name`: one Prometheus may watch several.
 groups:

@@ -88,6 +88,13 @@ impl Tls {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), authorities: None, name: name("localhost")? })
     }
 
+    /// # Errors
+    /// As [`Self::tunnel`].
+    #[deprecated = "it is called `tunnel`"]
+    pub async fn door(&self, host: &str, port: u16) -> std::io::Result<SocketAddr> {
+        self.tunnel(host, port).await
+    }
+
     /// Connects to a server and opens a tunnel to it: a port of this machine that takes one connection.
     ///
     /// # Errors
