@@ -169,7 +169,7 @@ impl Connection {
                     Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
                     // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
                     // TLS is turned on node by node, the agent speaks TLS in its place.
-                    Some(vouched) => match vouched.tunnel().await {
+                    Some(vouched) => match vouched.tunnel(shared.tunnels.token()).await {
                         Ok(tunnel) => format!("rtsp://{tunnel}"),
                         Err(error) => {
                             tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);

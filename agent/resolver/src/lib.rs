@@ -32,6 +32,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
+use tokio_util::task::TaskTracker;
 
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_relay::{Source, Totals};
@@ -112,6 +113,8 @@ struct Shared {
     held: HeldQuestions,
     counters: Counters,
     relays: Mutex<Relays>,
+    /// Through which MediaMTX reads owners whose certificate it does not trust.
+    tunnels: TaskTracker,
 }
 
 #[derive(Debug, Default)]
@@ -149,7 +152,7 @@ impl Resolver {
         let connections = settings.limits.connections;
         let held = HeldQuestions::new(settings.limits.held_per_stream, connections - connections / 4);
         let shared =
-            Arc::new(Shared { settings, local, held, counters: Counters::default(), relays: Mutex::default() });
+            Arc::new(Shared { settings, local, held, counters: Counters::default(), relays: Mutex::default(), tunnels: TaskTracker::new() });
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
         Ok(Self { owners, shared, task })
     }
@@ -170,7 +173,7 @@ impl Resolver {
     #[must_use]
     pub fn carries_streams(&self) -> bool {
         let Relays { now, earlier } = &*self.shared.relays();
-        now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
+        !self.shared.tunnels.is_empty() || now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
     }
 
     #[must_use]

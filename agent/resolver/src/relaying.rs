@@ -56,7 +56,7 @@ impl Entrance for ToOwners {
             let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
             let owner = owner.ok_or_else(|| io::Error::other("it owns no stream any more"))?;
             let rtsp = match Vouched::of(&owner) {
-                Some(vouched) => vouched.tunnel().await?.to_string(),
+                Some(vouched) => vouched.tunnel(()).await?.to_string(),
                 None => owner.rtsp,
             };
             Ok(Pass { rtsp, is_tunnel: owner.rtsps.is_some(), login: Some(self.login.clone()), query: String::new() })

@@ -197,6 +197,27 @@ async fn an_owner_that_speaks_tls_only_is_pointed_at_so() {
     drop(server);
 }
 
+#[tokio::test]
+async fn a_stream_that_goes_through_the_agents_tls_is_carried_until_it_ends() {
+    mtxfleet_platform::tls::install_crypto();
+    let identity = mtxfleet_tls::Identity::of(&[7; 32]);
+    let (listener, tls) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), identity.server());
+    let rtsps = mtxfleet_wire::Rtsps { port: listener.local_addr().unwrap().port(), fingerprint: identity.fingerprint() };
+    tokio::spawn(async move {
+        let server = tokio_rustls::TlsAcceptor::from(tls).accept(listener.accept().await.unwrap().0).await;
+        server.unwrap().read_u8().await
+    });
+    let resolver = start(|_| {}).await;
+    let (stream, plain) = owner("cam1", "i1", &having_all().await);
+    resolver.set_owners(vec![(stream, StreamOwner { rtsps: Some(rtsps), ..plain })]);
+    let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
+    let tunnel = found.split("rtsp://").nth(1).and_then(|url| url.split('/').next()).expect(&found);
+    let pull = TcpStream::connect(tunnel).await.unwrap();
+    assert!(resolver.carries_streams());
+    drop(pull);
+    wait_for("the tunnel's end", async || !resolver.carries_streams()).await;
+}
+
 /// Its agent says that it speaks TLS only, or is of a release that does not say so.
 #[tokio::test]
 async fn no_password_is_sent_in_clear_to_an_owner_that_speaks_tls_only() {

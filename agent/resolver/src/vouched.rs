@@ -7,6 +7,7 @@ use std::time::Duration;
 use mtxfleet_ai_client::{Tls, Trust, open_tunnel};
 use mtxfleet_node::effect::StreamOwner;
 use tokio::net::TcpStream;
+use tokio_util::io::InspectReader;
 
 /// A machine that is gone refuses nobody.
 const CONNECT: Duration = Duration::from_secs(2);
@@ -28,10 +29,10 @@ impl Vouched {
         Tls::new(&Trust::Certificate(self.fingerprint.clone()), "localhost").map_err(io::Error::other)
     }
 
-    /// A port of this machine that carries one plain connection there.
-    pub(super) async fn tunnel(&self) -> io::Result<SocketAddr> {
+    /// A port of this machine that carries one plain connection there. `kept` is dropped when that ends.
+    pub(super) async fn tunnel(&self, kept: impl Send + Unpin + 'static) -> io::Result<SocketAddr> {
         let server = tokio::time::timeout(CONNECT, TcpStream::connect(&self.address)).await??;
         server.set_nodelay(true)?;
-        open_tunnel(self.tls()?.wrap(server).await?).await
+        open_tunnel(InspectReader::new(self.tls()?.wrap(server).await?, move |_| _ = &kept)).await
     }
 }
