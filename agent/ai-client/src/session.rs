@@ -3,7 +3,7 @@
 //! what is told.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use mtxfleet_wire::{FleetEvent, LegId, WorkerReport};
@@ -176,7 +176,7 @@ impl Session {
                 Step::Event(event) => self.apply(Input::Event(&event)),
                 Step::Opened((id, result)) => self.opened(id, result),
                 Step::Sent => {}
-                Step::Packet(index, item) => self.packet(index, item),
+                Step::Packet(index, item) => self.packets(index, item),
                 Step::Recording(event) => self.recording(event),
                 Step::Places(places) => {
                     let now = self.now();
@@ -195,7 +195,7 @@ impl Session {
                     self.fatal = Some(Error::Checkpoint(error));
                 }
                 Step::Tick => {
-                    next_tick = self.now() + TICK;
+                    next_tick = self.now() + until_tick();
                     self.tick();
                 }
                 Step::Stop => break,
@@ -366,6 +366,12 @@ impl Session {
         self.status.send_modify(|status| (status.state, status.leg, status.legs) = (State::Closed, None, 0));
         while self.closing.join_next().await.is_some() {}
     }
+}
+
+/// All streams of a process tick together, so that it is woken once for them.
+fn until_tick() -> Duration {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    TICK - Duration::from_nanos((FIRST.elapsed().as_nanos() % TICK.as_nanos()) as u64)
 }
 
 /// Items that the application has not taken.

@@ -18,7 +18,7 @@ pub(crate) use succession::take_over;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::leg::{Leg, Said};
@@ -121,8 +121,9 @@ impl Held {
     pub(crate) async fn run(mut self) -> io::Result<()> {
         self.call_successor(0);
         let mut nodes = self.publishing.settings.nodes.clone();
-        let mut looks = interval(LOOKED_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // All cameras at the same moments, so that the process is woken once for them.
+        let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.take()?;
         let mut heard = self.publishing.now();
         let why = loop {

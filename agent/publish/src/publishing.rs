@@ -81,7 +81,7 @@ pub struct Publishing {
     pub(crate) settings: PublishSettings,
     pub(crate) places: Arc<Semaphore>,
     pub(crate) sums: Sums,
-    began: Instant,
+    pub(crate) began: Instant,
     held: Mutex<Held>,
 }
 

@@ -321,7 +321,9 @@ impl Joined {
     fn offer(&mut self, unit: &Arc<Unit>, now: Instant) {
         let track = unit.track;
         let Some((rtp, rtcp)) = self.to.channels.get(track).copied().flatten() else { return };
-        self.sums.discarded.fetch_add(self.to.counters.left_out.swap(0, Relaxed), Relaxed);
+        if self.to.counters.left_out.load(Relaxed) > 0 {
+            self.sums.discarded.fetch_add(self.to.counters.left_out.swap(0, Relaxed), Relaxed);
+        }
         match self.waits[track] {
             Wait::Begin if !unit.keyframe => return,
             Wait::GoOn if !unit.keyframe => return self.discard(unit),

@@ -1,9 +1,12 @@
 //! What goes out on one connection.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
@@ -64,8 +67,8 @@ pub(crate) async fn write_all(
         {
             batch.append(next);
         }
-        let bytes = &mut batch.bytes;
-        write(&mut to, bytes).await?;
+        // Its memory goes to the next reader, while the processor still has it at hand.
+        let sent = write(&mut to, &std::mem::take(&mut batch.bytes)).await?;
         counters.queued.fetch_sub(std::mem::take(&mut batch.of_units), Relaxed);
         if let Some(pause) = batch.pause.take() {
             let (goes_on, ended) = oneshot::channel();
@@ -73,28 +76,35 @@ pub(crate) async fn write_all(
             _ = ended.await;
         }
         if let Some(unread) = &mut unread {
-            unread.sent(bytes.len(), picture);
+            unread.sent(sent, picture);
             // Before the next one is chosen, so that it is new then.
             unread.read(TAKES_NOTHING).await?;
         }
-        bytes.clear();
-        // A large keyframe's room is not kept.
-        bytes.shrink_to(2 * BATCH_BYTES);
     }
     to.shutdown().await
 }
 
-/// All of it, for as long as some is taken now and then.
-async fn write(to: &mut (impl AsyncWrite + Unpin), mut bytes: &[u8]) -> io::Result<()> {
-    let given_up = |_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data");
-    while !bytes.is_empty() {
-        match tokio::time::timeout(TAKES_NOTHING, to.write(bytes)).await.map_err(given_up)?? {
+/// All of it, for as long as some is taken now and then. Gives its length.
+async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<usize> {
+    let mut left = bytes;
+    while !left.is_empty() {
+        match patiently(to.write(left)).await? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
-            taken => bytes = &bytes[taken..],
+            taken => left = &left[taken..],
         }
     }
     // TLS keeps what the socket did not take at once.
-    tokio::time::timeout(TAKES_NOTHING, to.flush()).await.map_err(given_up)?
+    patiently(to.flush()).await.map(|()| bytes.len())
+}
+
+/// Nearly always it is done at once, and needs no timer.
+async fn patiently<T>(writing: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let mut writing = pin!(writing);
+    if let Poll::Ready(done) = poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await {
+        return done;
+    }
+    let done = Box::pin(tokio::time::timeout(TAKES_NOTHING, writing)).await;
+    done.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data"))?
 }
 
 /// What is written with one call.
@@ -117,6 +127,7 @@ impl Batch {
         if self.written.len() <= unit.track {
             self.written.resize(unit.track + 1, Written::default());
         }
+        self.bytes.reserve(unit.bytes + 4 * unit.packets.len());
         let Written { last, shift } = &mut self.written[unit.track];
         if let Some(report) = unit.report.as_ref().filter(|_| report)
             && let (Some(report), Some(shift)) = (interleave(&mut self.bytes, rtcp, report), *shift)

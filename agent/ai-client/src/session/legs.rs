@@ -1,6 +1,7 @@
 //! Legs as they are opened, read, lost and closed.
 
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use mtxfleet_wire::LegId;
@@ -19,6 +20,9 @@ const MISSING_PICTURES: u32 = 3;
 const REFUSALS: u32 = 2;
 /// Timestamps may say anything.
 const LONGEST_SILENCE: Duration = Duration::from_secs(120);
+
+/// Packets of one frame that are taken before anything else is looked at.
+const AT_ONCE: usize = 64;
 
 impl Session {
     pub(super) fn open(&mut self, leg: LegId, target: Target) {
@@ -115,7 +119,23 @@ impl Session {
         self.apply(Input::Opened(&id));
     }
 
-    pub(super) fn packet(&mut self, index: usize, item: Option<Result<LegItem, LegError>>) {
+    /// This packet, and the rest of its frame as far as it has come.
+    pub(super) fn packets(&mut self, index: usize, mut item: Option<Result<LegItem, LegError>>) {
+        for _ in 1..AT_ONCE {
+            let goes_on = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
+            self.packet(index, item);
+            if !goes_on || !self.has_room() {
+                return;
+            }
+            match self.legs[index].leg.poll_item(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(next) => item = next,
+                Poll::Pending => return,
+            }
+        }
+        self.packet(index, item);
+    }
+
+    fn packet(&mut self, index: usize, item: Option<Result<LegItem, LegError>>) {
         let now = self.now();
         let Some(running) = self.legs.get_mut(index) else { return };
         let item = match item {
