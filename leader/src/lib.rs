@@ -33,6 +33,7 @@ pub mod random;
 pub mod simulation;
 
 #[cfg(test)]
+#[path = "tests/fixtures.rs"]
 mod fixtures;
 
 pub use fleet_view::{Fleet, Member, Peer};

@@ -536,6 +536,7 @@ fn joined(errors: &VecDeque<String>) -> String {
 }
 
 #[cfg(test)]
+#[path = "tests/leg_change.rs"]
 mod properties;
 #[cfg(test)]
 mod tests;

@@ -15,8 +15,6 @@
 //! back. Whether a recording is *read* is not known here.
 
 pub(crate) mod alignment;
-#[cfg(test)]
-pub(crate) mod camera;
 mod frames;
 mod joining;
 mod steps;
@@ -378,5 +376,8 @@ pub(crate) fn shifted(time: Duration, ahead: i64) -> Duration {
     if ahead < 0 { time.saturating_sub(apart) } else { time + apart }
 }
 
+#[cfg(test)]
+#[path = "tests/camera.rs"]
+pub(crate) mod camera;
 #[cfg(test)]
 mod tests;

@@ -287,5 +287,5 @@ impl std::fmt::Debug for Detector {
 }
 
 #[cfg(test)]
-#[path = "detector_tests.rs"]
+#[path = "tests/detector.rs"]
 mod tests;

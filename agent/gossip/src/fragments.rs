@@ -227,5 +227,5 @@ impl Partial {
 }
 
 #[cfg(test)]
-#[path = "fragments_tests.rs"]
+#[path = "tests/fragments.rs"]
 mod tests;

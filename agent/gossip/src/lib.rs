@@ -440,6 +440,8 @@ fn chitchat_config(settings: &GossipSettings, me: &Sender) -> ChitchatConfig {
 }
 
 #[cfg(test)]
+#[path = "tests/released.rs"]
 mod released_tests;
 #[cfg(test)]
+#[path = "tests/simulation/mod.rs"]
 mod simulation;

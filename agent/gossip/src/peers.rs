@@ -338,5 +338,5 @@ impl<V> Slot<V> {
 }
 
 #[cfg(test)]
-#[path = "peers_tests.rs"]
+#[path = "tests/peers.rs"]
 mod tests;

@@ -269,5 +269,5 @@ pub(crate) fn decode(counter: u64, bytes: &[u8]) -> Option<(Sender, Part, &[u8])
 }
 
 #[cfg(test)]
-#[path = "seal_tests.rs"]
+#[path = "tests/seal.rs"]
 mod tests;

@@ -481,4 +481,5 @@ impl Node {
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
+#[path = "tests/world/mod.rs"]
 mod world;

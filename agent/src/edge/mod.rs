@@ -7,8 +7,6 @@ pub mod diagnostics;
 pub mod forwarder;
 pub mod frames_lost;
 pub mod inventory;
-#[cfg(test)]
-mod limits;
 pub mod names;
 pub mod server_file;
 pub mod settings;
@@ -30,3 +28,7 @@ pub use mtxfleet_platform::{agent_login, clock, last_error, tls};
 pub use mtxfleet_registry as registry;
 pub use mtxfleet_resolver as resolver;
 pub use mtxfleet_state::{availability_file, state_dir, state_file};
+
+#[cfg(test)]
+#[path = "../tests/limits/mod.rs"]
+mod limits;

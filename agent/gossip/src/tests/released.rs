@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LOAD, MOVES, PLAN, TERMS};
 
 /// Node, key and value of all that a fleet of format version 1 gossiped while cameras moved and a node drained.
-const SAID: &str = include_str!("../../../tests/data/released/gossip/version-1.tsv");
+const SAID: &str = include_str!("../../../../tests/data/released/gossip/version-1.tsv");
 
 #[test]
 fn what_agents_of_version_1_say_is_read_and_said_again_with_all_that_was_in_it() {

@@ -2,127 +2,127 @@
 
 pub(in crate::edge) mod memory;
 
-const PAGE: &str = include_str!("../../../docs/ref/limits.md");
+const PAGE: &str = include_str!("../../../../docs/ref/limits.md");
 
 /// What a row says, and how the code has it.
 const LIMITS: [(&str, &str, &[&str]); 27] = [
     (
         "connections to the HTTP API, at each of its addresses | 1,536, half of them from one address |",
-        concat!(include_str!("../../http/src/serve.rs"), include_str!("../../http/src/places.rs")),
+        concat!(include_str!("../../../http/src/serve.rs"), include_str!("../../../http/src/places.rs")),
         &["connections: 1536,", "self.all.div_ceil(2)"],
     ),
     (
         "over 64 KiB that clients take at a time | 128 MiB |",
-        concat!(include_str!("../../http/src/serve.rs"), include_str!("../../http/src/budget.rs")),
+        concat!(include_str!("../../../http/src/serve.rs"), include_str!("../../../http/src/budget.rs")),
         &["answers: 128 << 20,", "const LONG: usize = 64 * 1024;"],
     ),
     (
         "slowly | 15 s for each 64 KiB |",
-        include_str!("../../http/src/serve.rs"),
+        include_str!("../../../http/src/serve.rs"),
         &["from_secs(15)", "ENOUGH: usize = 64 * 1024;"],
     ),
     (
         "body | 64 KiB; 256 KiB of",
-        include_str!("../../http/src/orders.rs"),
+        include_str!("../../../http/src/orders.rs"),
         &["const BODY: usize = 64 * 1024;", "4 * BODY"],
     ),
     (
         "clients of `/v1/events` | 1,024, half of them from one address |",
-        include_str!("../../http/src/feed.rs"),
+        include_str!("../../../http/src/feed.rs"),
         &["const CLIENTS: usize = 1024;"],
     ),
     (
         "that such a client names | 100 |",
-        include_str!("../../wire/src/event.rs"),
+        include_str!("../../../wire/src/event.rs"),
         &["pub const MOST_NAMED: usize = 100;"],
     ),
-    ("legs in an event | 400 |", include_str!("../../http/src/feed/frame.rs"), &["const LEGS_AT_ONCE: usize = 400;"]),
-    ("is behind | 256 |", include_str!("../../http/src/feed.rs"), &["const BEHIND_AT_MOST: usize = 256;"]),
+    ("legs in an event | 400 |", include_str!("../../../http/src/feed/frame.rs"), &["const LEGS_AT_ONCE: usize = 400;"]),
+    ("is behind | 256 |", include_str!("../../../http/src/feed.rs"), &["const BEHIND_AT_MOST: usize = 256;"]),
     (
         "recordings played at a time | 128 |",
-        include_str!("../../http/src/recordings.rs"),
+        include_str!("../../../http/src/recordings.rs"),
         &["const AT_A_TIME: usize = 128;"],
     ),
     (
         "one recording asked for | 3,600 s |",
-        include_str!("../../http/src/recordings/asked.rs"),
+        include_str!("../../../http/src/recordings/asked.rs"),
         &["const LONGEST: f64 = 3600.0;"],
     ),
-    ("workers shown | 2,000,", include_str!("../../http/src/workers.rs"), &["const AT_MOST: usize = 2_000;"]),
+    ("workers shown | 2,000,", include_str!("../../../http/src/workers.rs"), &["const AT_MOST: usize = 2_000;"]),
     (
         "passwords tried at a time | 4, and 2 for recordings |",
-        include_str!("../../access/src/lib.rs"),
+        include_str!("../../../access/src/lib.rs"),
         &["const TRIED_AT_ONCE: usize = 4;", "const TRIED_HERE: usize = 2;"],
     ),
     (
         "from one address | 4, of which a wrong one counts for 2 s |",
-        include_str!("../../http/src/auth.rs"),
+        include_str!("../../../http/src/auth.rs"),
         &["const TRIED_AT_ONCE: usize = 4;", "const PAUSE: Duration = Duration::from_secs(2);"],
     ),
     (
         "keys of `access.jwks` | 256 KiB |",
-        include_str!("../../access/src/jwt.rs"),
+        include_str!("../../../access/src/jwt.rs"),
         &["const LONGEST_SET: usize = 256 * 1024;"],
     ),
     (
         "agent checks at a time | 64 |",
-        include_str!("../../load-balancer/src/haproxy.rs"),
+        include_str!("../../../load-balancer/src/haproxy.rs"),
         &["const MAX_CONNECTIONS: usize = 64;"],
     ),
-    ("neighbours | 200 |", include_str!("../../mediamtx/src/settings.rs"), &["const WARM_AT_MOST: usize = 200;"]),
+    ("neighbours | 200 |", include_str!("../../../mediamtx/src/settings.rs"), &["const WARM_AT_MOST: usize = 200;"]),
     (
         "not known yet | three quarters of `resolver.max_connections`, and 32 for a stream |",
-        include_str!("../../resolver/src/lib.rs"),
+        include_str!("../../../resolver/src/lib.rs"),
         &["held_per_stream: 32,", "connections - connections / 4"],
     ),
     (
         "streams of a node, as the others hear of them | 16 parts of 60,000 bytes:",
-        include_str!("../../wire/src/report.rs"),
+        include_str!("../../../wire/src/report.rs"),
         &["const MAX_GOSSIP_VALUE: usize = 60_000;", "const STREAM_SHARDS: u8 = 16;"],
     ),
     (
         "one message of gossip | 1 MiB |",
-        include_str!("../../gossip/src/codec.rs"),
+        include_str!("../../../gossip/src/codec.rs"),
         &["const MAX_MESSAGE: usize = 1 << 20;"],
     ),
     (
         "in MediaMTX | 100,000 |",
-        include_str!("../../mediamtx/src/listing.rs"),
+        include_str!("../../../mediamtx/src/listing.rs"),
         &["const ITEMS_PER_PAGE: usize = 10_000;", "const MAX_PAGES: usize = 10;"],
     ),
     (
         "an inventory of cameras, in a file or in Redis | 20,000 cameras, 16 MiB |",
-        include_str!("../../node/src/inventory.rs"),
+        include_str!("../../../node/src/inventory.rs"),
         &["const LONGEST_INVENTORY: usize = 16 << 20;", "const MOST_CAMERAS: usize = 20_000;"],
     ),
     (
         "why they deliver nothing | 8 |",
-        include_str!("../../node/src/cameras/asking.rs"),
+        include_str!("../../../node/src/cameras/asking.rs"),
         &["const AT_ONCE: usize = 8;"],
     ),
     (
         "deliver nothing | 8 KiB,",
-        include_str!("../../wire/src/cameras.rs"),
+        include_str!("../../../wire/src/cameras.rs"),
         &["const NAMES_SAID: usize = 8 << 10;", "const BESIDE_A_NAME: usize = 20;"],
     ),
     (
         "camera that a balancer holds | 10 s, 16 MiB |",
-        include_str!("../../publish/src/ring.rs"),
+        include_str!("../../../publish/src/ring.rs"),
         &["const KEPT_FOR: Duration = Duration::from_secs(10);", "const MOST_BYTES: usize = 16 * 1024 * 1024;"],
     ),
     (
         "reader of a relay, or viewer of a balancer | 2,048 frames, 16 MiB |",
-        include_str!("../../relay/src/channel.rs"),
+        include_str!("../../../relay/src/channel.rs"),
         &["const QUEUE_ITEMS: usize = 2048;", "const QUEUE_BYTES: usize = 16 << 20;"],
     ),
     (
         "wait for a recording | 4,096 frames; 4 MiB for each stream, and 64 MiB",
-        concat!(include_str!("../../ai-client/src/assembly.rs"), include_str!("../../ai-client/src/budget.rs")),
+        concat!(include_str!("../../../ai-client/src/assembly.rs"), include_str!("../../../ai-client/src/budget.rs")),
         &["const MOST_HELD: usize = 4096;", "const OWN: usize = 4 << 20;", "const COMMON: usize = 64 << 20;"],
     ),
     (
         "segments listed without a time | 2,880",
-        include_str!("../../http/src/recordings/folders.rs"),
+        include_str!("../../../http/src/recordings/folders.rs"),
         &["const NEWEST: usize = 2_880;"],
     ),
 ];

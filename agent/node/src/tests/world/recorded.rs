@@ -12,7 +12,7 @@ const SHOWN: usize = 12;
 /// # Panics
 /// When the run went another way than the stored one, with the first lines that differ.
 pub(super) fn compare(name: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/world/recorded").join(format!("{name}.txt"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/world/recorded").join(format!("{name}.txt"));
     if std::env::var_os(RECORD).is_some() {
         std::fs::write(&path, text).expect("the folder of records can be written");
         return;
