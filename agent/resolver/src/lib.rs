@@ -151,8 +151,14 @@ impl Resolver {
         let (owners, known) = watch::channel(Owners::default());
         let connections = settings.limits.connections;
         let held = HeldQuestions::new(settings.limits.held_per_stream, connections - connections / 4);
-        let shared =
-            Arc::new(Shared { settings, local, held, counters: Counters::default(), relays: Mutex::default(), tunnels: TaskTracker::new() });
+        let shared = Arc::new(Shared {
+            settings,
+            local,
+            held,
+            counters: Counters::default(),
+            relays: Mutex::default(),
+            tunnels: TaskTracker::new(),
+        });
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
         Ok(Self { owners, shared, task })
     }
@@ -173,7 +179,8 @@ impl Resolver {
     #[must_use]
     pub fn carries_streams(&self) -> bool {
         let Relays { now, earlier } = &*self.shared.relays();
-        !self.shared.tunnels.is_empty() || now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
+        !self.shared.tunnels.is_empty()
+            || now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
     }
 
     #[must_use]

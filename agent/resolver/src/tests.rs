@@ -202,13 +202,18 @@ async fn a_stream_that_goes_through_the_agents_tls_is_carried_until_it_ends() {
     mtxfleet_platform::tls::install_crypto();
     let identity = mtxfleet_tls::Identity::of(&[7; 32]);
     let (listener, tls) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), identity.server());
-    let rtsps = mtxfleet_wire::Rtsps { port: listener.local_addr().unwrap().port(), fingerprint: identity.fingerprint() };
+    let rtsps =
+        mtxfleet_wire::Rtsps { port: listener.local_addr().unwrap().port(), fingerprint: identity.fingerprint() };
+    let behind = having_all().await;
     tokio::spawn(async move {
-        let server = tokio_rustls::TlsAcceptor::from(tls).accept(listener.accept().await.unwrap().0).await;
-        server.unwrap().read_u8().await
+        while let Ok((client, _)) = listener.accept().await {
+            let mut client = tokio_rustls::TlsAcceptor::from(Arc::clone(&tls)).accept(client).await.unwrap();
+            let mut server = TcpStream::connect(&behind).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
     });
     let resolver = start(|_| {}).await;
-    let (stream, plain) = owner("cam1", "i1", &having_all().await);
+    let (stream, plain) = owner("cam1", "i1", "127.0.0.1:9");
     resolver.set_owners(vec![(stream, StreamOwner { rtsps: Some(rtsps), ..plain })]);
     let found = ask(&mut connect(&resolver).await, &describe("cam1")).await;
     let tunnel = found.split("rtsp://").nth(1).and_then(|url| url.split('/').next()).expect(&found);
