@@ -53,6 +53,8 @@ pub(crate) struct Outlets {
     pub lag: watch::Sender<Lag>,
     /// Told once: the tracks when the first packet came, or why none does.
     pub ready: oneshot::Sender<Result<Vec<Track>, Error>>,
+    /// The tracks are told as soon as a leg plays.
+    pub without_packets: bool,
 }
 
 /// What a stream with checkpoints has beside.
@@ -103,6 +105,7 @@ pub(crate) struct Session {
     reports: mpsc::Sender<WorkerReport>,
     status: watch::Sender<Status>,
     ready: Option<oneshot::Sender<Result<Vec<Track>, Error>>>,
+    without_packets: bool,
 }
 
 /// What the loop woke up for.
@@ -128,7 +131,7 @@ impl Session {
     ) -> Self {
         let limits =
             Limits { via: settings.via, leg_timeout: settings.leg_timeout, cover_timeout: settings.cover_timeout };
-        let Outlets { to_app, reports, status, lag, ready } = outlets;
+        let Outlets { to_app, reports, status, lag, ready, without_packets } = outlets;
         let leg_changes = match settings.follow.as_ref().and_then(Follow::target) {
             Some(target) => LegChanges::following(limits, fresh_leg_id, target),
             None => LegChanges::new(limits, fresh_leg_id),
@@ -159,6 +162,7 @@ impl Session {
             reports,
             status,
             ready: Some(ready),
+            without_packets,
         }
     }
 

@@ -132,10 +132,17 @@ impl Stream {
     /// running then.
     pub async fn open(config: StreamConfig) -> Result<Self, Error> {
         let span = tracing::info_span!("worker", stream = config.stream);
-        Self::connect(config).instrument(span).await
+        Self::connect(config, false).instrument(span).await
     }
 
-    async fn connect(config: StreamConfig) -> Result<Self, Error> {
+    /// The same, but only until a server plays: its first packet may be a keyframe that is ten seconds away.
+    #[doc(hidden)]
+    pub async fn open_without_packets(config: StreamConfig) -> Result<Self, Error> {
+        let span = tracing::info_span!("worker", stream = config.stream);
+        Self::connect(config, true).instrument(span).await
+    }
+
+    async fn connect(config: StreamConfig, without_packets: bool) -> Result<Self, Error> {
         let (rules, trust) = (config.checkpoints.clone(), config.trust.clone());
         let mut settings = CheckedConfig::try_from(config).map_err(Error::Config)?;
         if let Some(follow) = &mut settings.follow {
@@ -165,7 +172,8 @@ impl Stream {
         spawn(sharing::run(settings.clone(), http.clone(), figures, to_session));
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
         let latest = settings.latest;
-        let outlets = Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready };
+        let outlets =
+            Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
         let (mut start, mut resuming, mut checkpoints, mut track) = (Start::Live, None, None, None);
         if let Some((explicit, (store, begun, tail))) = opening {
             let ledger = Arc::new(Ledger::default());

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mtxfleet_ai_client::{Frame, ParameterSets, Track};
+use mtxfleet_ai_client::{Codec, Frame, ParameterSets, Track};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -63,6 +63,8 @@ pub(crate) struct Reader {
     pub channels: Vec<Option<(u8, u8)>>,
     pub queue: mpsc::Sender<Outgoing>,
     pub counters: Arc<Counters>,
+    /// It leaves unless video goes on, whatever reports say.
+    pub wants_fillers: bool,
 }
 
 /// The first packet that a reader gets of a track.
@@ -226,13 +228,19 @@ impl Channel {
         }
     }
 
-    /// Tells readers that got nothing for a while that the stream is alive: keyframes may be far apart. To be called every
-    /// [`LOOK_EVERY`] while frames come.
-    pub(crate) fn reassure(&self) {
+    /// Keeps readers that got nothing for a while: keyframes may be far apart, and a camera away. To be called every [`LOOK_EVERY`].
+    /// `is_alive`: all of them are told so.
+    pub(crate) fn reassure(&self, is_alive: bool) {
         let inner = &mut *self.lock();
         for reader in &mut inner.readers {
-            if std::mem::replace(&mut reader.got_nothing, true) {
+            if !std::mem::replace(&mut reader.got_nothing, true) {
+                continue;
+            }
+            if is_alive {
                 reader.reassure(&inner.numberings);
+            }
+            if let Some(track) = self.main.filter(|_| reader.to.wants_fillers) {
+                reader.fill(track, self.tracks[track].codec);
             }
         }
     }
@@ -298,6 +306,18 @@ impl Joined {
         let Some((rtcp, numbering)) = set_up else { return };
         // Where there is no room it has enough to read.
         let _ = self.to.queue.try_send(Outgoing::Message(writer::interleaved(rtcp, &numbering.sign_of_life())));
+    }
+
+    /// Filler data, which decoders pass over (H.264, section 7.3.2.7; H.265, section 7.3.2.8).
+    fn fill(&self, track: usize, codec: Codec) {
+        let payload: &[u8] = match codec {
+            Codec::H264 => &[12, 0xff, 0x80],
+            Codec::H265 => &[38 << 1, 1, 0xff, 0x80],
+            _ => return,
+        };
+        if let Some(Some((rtp, _))) = self.to.channels.get(track) {
+            let _ = self.to.queue.try_send(Outgoing::Filler { rtp: *rtp, track, payload });
+        }
     }
 
     fn should_wait(&mut self, pause: Duration) -> bool {

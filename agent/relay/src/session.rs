@@ -72,7 +72,17 @@ impl Opened {
     pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
         let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
         let (id, is_bound, counters) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some(), Arc::default());
-        let session = Session { streams, queue, counters, id, lease, is_bound, channels: Vec::new(), playing: None };
+        let session = Session {
+            streams,
+            queue,
+            counters,
+            id,
+            lease,
+            is_bound,
+            channels: Vec::new(),
+            wants_fillers: false,
+            playing: None,
+        };
         Self { session, outgoing, before: Before::default() }
     }
 
@@ -148,6 +158,8 @@ struct Session {
     is_bound: bool,
     /// The interleaved channels of RTP and RTCP, for each track that was set up.
     channels: Vec<Option<(u8, u8)>>,
+    /// See [`is_vlc`].
+    wants_fillers: bool,
     /// Our number at the channel.
     playing: Option<u64>,
 }
@@ -315,6 +327,7 @@ impl Session {
             return Some(StatusCode::Ok.into());
         }
         let url = request.request_uri().map_or("", Url::as_str).trim_end_matches('/');
+        self.wants_fillers = is_vlc(request);
         let id = lease.channel.join(self.reader(), |starts| {
             let set_up = self.channels.iter().zip(starts).enumerate().filter(|(_, (channels, _))| channels.is_some());
             let info = set_up.map(|(track, (_, start))| {
@@ -332,7 +345,12 @@ impl Session {
     }
 
     fn reader(&self) -> Reader {
-        Reader { channels: self.channels.clone(), queue: self.queue.clone(), counters: Arc::clone(&self.counters) }
+        Reader {
+            channels: self.channels.clone(),
+            queue: self.queue.clone(),
+            counters: Arc::clone(&self.counters),
+            wants_fillers: self.wants_fillers,
+        }
     }
 
     /// The channel of the request's stream, opened where this connection holds none yet.
@@ -388,6 +406,11 @@ async fn ended(lease: Option<&Lease>) {
         Some(lease) => lease.channel.closed.cancelled().await,
         None => std::future::pending().await,
     }
+}
+
+/// It takes 10 s without media for the stream's end (3.0, `live555.cpp`). No other client gets fillers: some take them for broken frames.
+fn is_vlc(request: &Request<Vec<u8>>) -> bool {
+    request.text(&headers::USER_AGENT).is_some_and(|agent| agent.contains("LibVLC"))
 }
 
 /// The stream that a request's URL names; a SETUP's has the track's control behind it.

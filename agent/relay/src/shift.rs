@@ -1,4 +1,5 @@
-//! A reader that comes from another process goes on with the numbers that he knows: his packets get them as they are written. No I/O.
+//! A reader that comes from another process, or got packets of his own, goes on with the numbers that he knows: his packets get them as
+//! they are written. No I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,16 @@ struct Last {
 }
 
 impl Written {
+    /// A packet that follows the last one, at its time; all later ones make room for it.
+    pub(crate) fn one_more(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
+        let mut packet = [&self.last.as_ref()?.packets.last()?[..RTP_HEADER], payload].concat();
+        let ssrc = u32::from_be_bytes([packet[8], packet[9], packet[10], packet[11]]);
+        let shift = self.shift.get_or_insert(Shift { ssrc, sequence: 0, timestamp: 0 });
+        shift.sequence = shift.sequence.wrapping_add(1);
+        shift.packet(&mut packet);
+        Some(packet)
+    }
+
     /// `ssrc` is the track's own.
     pub(crate) fn position(&self, ssrc: u32) -> Position {
         let shift = self.shift.unwrap_or(Shift { ssrc, sequence: 0, timestamp: 0 });

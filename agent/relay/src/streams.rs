@@ -221,7 +221,12 @@ impl Streams {
         tracing::info!(stream = %name, "opening");
         let opening = async {
             let config = (self.settings.upstream)(&name).ok_or("nobody is known to own it")?;
-            Stream::open(config).await.map_err(|error| error.to_string())
+            // VLC waits 5 s for an answer. MediaMTX waits as long for an answer as for packets, and is told why there are none.
+            let opened = match config.follow {
+                None => Stream::open_without_packets(config).await,
+                Some(_) => Stream::open(config).await,
+            };
+            opened.map_err(|error| error.to_string())
         };
         let opened = tokio::select! {
             opened = opening => opened,
@@ -285,9 +290,7 @@ impl Streams {
                     continue;
                 }
                 _ = look.tick() => {
-                    if self.settings.waits || matches!(upstream.state(), State::Live | State::Moving) {
-                        channel.reassure();
-                    }
+                    channel.reassure(self.settings.waits || matches!(upstream.state(), State::Live | State::Moving));
                     continue;
                 }
                 () = self.shutdown.cancelled() => return "the relay is ending".to_owned(),

@@ -32,6 +32,8 @@ pub(crate) enum Outgoing {
     Message(Vec<u8>),
     /// A frame, on the interleaved channels of its track; a sender report before it where `report` says so.
     Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, report: bool, video: bool },
+    /// A packet for this reader alone, which belongs to the last frame that he got of the track.
+    Filler { rtp: u8, track: usize, payload: &'static [u8] },
     /// All before this is written, and nothing after it until the sender that is given back is dropped.
     Pause(oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>),
 }
@@ -122,6 +124,12 @@ impl Batch {
         let (rtp, rtcp, unit, report) = match outgoing {
             Outgoing::Message(message) => return self.bytes.extend_from_slice(&message),
             Outgoing::Pause(pause) => return self.pause = Some(pause),
+            Outgoing::Filler { rtp, track, payload } => {
+                if let Some(packet) = self.written.get_mut(track).and_then(|written| written.one_more(payload)) {
+                    interleave(&mut self.bytes, rtp, &packet);
+                }
+                return;
+            }
             Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (rtp, rtcp, unit, report),
         };
         if self.written.len() <= unit.track {

@@ -117,6 +117,16 @@ impl Session {
         let key = assembly.open_leg(now, &tracks);
         self.legs.push(Running { id: id.clone(), key, leg, heard: now, flowing: false });
         self.apply(Input::Opened(&id));
+        if self.without_packets {
+            self.tell_tracks();
+        }
+    }
+
+    /// Once.
+    fn tell_tracks(&mut self) {
+        if let (Some(ready), Some(assembly)) = (self.ready.take(), &self.assembly) {
+            let _ = ready.send(Ok(assembly.tracks().to_vec()));
+        }
     }
 
     /// This packet, and the rest of its frame as far as it has come.
@@ -155,9 +165,7 @@ impl Session {
         if is_media && !std::mem::replace(&mut running.flowing, true) {
             let id = running.id.clone();
             self.apply(Input::Packets(&id));
-            if let (Some(ready), Some(assembly)) = (self.ready.take(), &self.assembly) {
-                let _ = ready.send(Ok(assembly.tracks().to_vec()));
-            }
+            self.tell_tracks();
         }
     }
 

@@ -59,7 +59,7 @@ impl Seat {
         let counters = Arc::<Counters>::default();
         let mut starts = Vec::new();
         let channels = channel.tracks.iter().enumerate().map(|(n, _)| Some((2 * n as u8, 2 * n as u8 + 1))).collect();
-        let reader = Reader { channels, queue: sender, counters: Arc::clone(&counters) };
+        let reader = Reader { channels, queue: sender, counters: Arc::clone(&counters), wants_fillers: false };
         let joined = channel.join(reader, |given| {
             starts = given.to_vec();
             b"PLAY".to_vec()
@@ -141,7 +141,7 @@ fn who_waits_long_for_a_keyframe_gets_signs_of_life_and_who_reads_gets_none() {
     let mut seat = Seat::join(&channel, 64);
     let ssrc = channel.ssrc(0).expect("a track").to_be_bytes();
     let mut signs = || {
-        channel.reassure();
+        channel.reassure(true);
         let waiting = std::iter::from_fn(|| seat.queue.try_recv().ok());
         let messages = waiting.filter_map(|o| if let Outgoing::Message(bytes) = o { Some(bytes) } else { None });
         messages.filter(|message| *message != b"PLAY").collect::<Vec<_>>()

@@ -46,6 +46,8 @@ pub(crate) struct Movable {
 pub(super) struct Seat {
     id: String,
     channels: Vec<Option<(u8, u8)>>,
+    #[serde(default)]
+    wants_fillers: bool,
 }
 
 impl Movable {
@@ -61,7 +63,7 @@ impl Movable {
 
 impl Session {
     pub(super) fn seat(&self) -> Seat {
-        Seat { id: self.id.clone(), channels: self.channels.clone() }
+        Seat { id: self.id.clone(), channels: self.channels.clone(), wants_fillers: self.wants_fillers }
     }
 
     /// `read` has come of his next message. His writer is still for as long as the answer is kept.
@@ -85,11 +87,11 @@ impl Opened {
     /// Becomes the session that the caller has had. Gives the reader's socket, and what was read of it.
     pub(crate) async fn take_over(&mut self, mut call: Call) -> io::Result<(TcpStream, BytesMut)> {
         let session = &mut self.session;
-        let (Seat { id, channels }, _) = call.hear().await?;
+        let (Seat { id, channels, wants_fillers }, _) = call.hear().await?;
         let channel = session.lease.as_ref().map(|lease| Arc::clone(&lease.channel));
         let channel = channel.filter(|channel| channel.tracks.len() == channels.len());
         let channel = channel.ok_or_else(|| io::Error::other("the stream has other tracks by now"))?;
-        (session.id, session.channels) = (id, channels);
+        (session.id, session.channels, session.wants_fillers) = (id, channels, wants_fillers);
         session.playing = channel.join(session.reader(), |_| Vec::new());
         // Video begins at a keyframe.
         let mut queued = Vec::new();
@@ -138,6 +140,6 @@ impl Opened {
 const fn unit(outgoing: &Outgoing) -> Option<&Arc<Unit>> {
     match outgoing {
         Outgoing::Unit { unit, .. } => Some(unit),
-        Outgoing::Message(_) | Outgoing::Pause(_) => None,
+        Outgoing::Message(_) | Outgoing::Filler { .. } | Outgoing::Pause(_) => None,
     }
 }

@@ -30,12 +30,17 @@ impl Drop for Fixture {
 
 /// `cam1`, with a picture and sound.
 async fn fixture() -> Fixture {
+    // Nothing answers there.
+    before("rtsp://127.0.0.1:1".to_owned()).await
+}
+
+/// Other streams are read from `upstream`.
+async fn before(upstream: String) -> Fixture {
     let settings = streams::StreamsSettings {
-        // Nothing answers there.
-        upstream: Box::new(|stream| {
+        upstream: Box::new(move |stream| {
             Some(StreamConfig {
                 open_timeout: Duration::from_secs(2),
-                ..StreamConfig::new(stream.as_str(), "relay", "rtsp://127.0.0.1:1", "lab")
+                ..StreamConfig::new(stream.as_str(), "relay", &upstream, "lab")
             })
         }),
         linger: Duration::from_millis(10),
@@ -142,6 +147,38 @@ async fn a_session_goes_from_describe_to_teardown() {
     let mut leases = fixture.streams.leases(&cam1()).expect("open");
     timeout(SOON, leases.wait_for(|count| *count == 0)).await.expect("in time").expect("alive");
     assert_eq!(fixture.channel.readers(), []);
+}
+
+#[tokio::test]
+async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behind_them() {
+    let fixture = fixture().await;
+    let (mut vlc, mut other) = (Client::connect(&fixture).await, Client::play(&fixture).await);
+    assert_eq!(vlc.status("SETUP", "cam1/trackID=0", "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n").await, 200);
+    assert_eq!(vlc.status("PLAY", "cam1/", "User-Agent: LibVLC/3.0.24 (LIVE555 Streaming Media)\r\n").await, 200);
+    fixture.channel.push_test_unit(0, true, 1, 100);
+    (0..3).for_each(|_| fixture.channel.reassure(false));
+    fixture.channel.push_test_unit(0, false, 2, 100);
+
+    assert_eq!([other.packet().await, other.packet().await], [1, 2]);
+    let mut got = Vec::new();
+    while got.len() < 4 {
+        let Some(Incoming::Data { channel: 0, data }) = vlc.next().await else { panic!("no packet") };
+        got.push(data);
+    }
+    let number = |packet: &[u8]| u16::from_be_bytes([packet[2], packet[3]]);
+    assert!(got.windows(2).all(|pair| number(&pair[1]) == number(&pair[0]).wrapping_add(1)));
+    assert!(got.iter().all(|packet| packet[8..12] == got[0][8..12]), "one SSRC");
+    let seen: Vec<_> = got.iter().map(|packet| (packet[7], packet[12..] == [12, 0xff, 0x80])).collect();
+    assert_eq!(seen, [(1, false), (1, true), (1, true), (2, false)]);
+}
+
+#[tokio::test]
+async fn the_first_reader_is_answered_before_the_next_keyframe_has_come() {
+    // Its streams are described and played, and have no packet.
+    let node = fixture().await;
+    let relay = before(format!("rtsp://{}", node.address)).await;
+    node.streams.adopt(&StreamName::new("cam2").expect("a name"), Arc::clone(&node.channel));
+    assert_eq!(Client::connect(&relay).await.status("DESCRIBE", "cam2", "").await, 200);
 }
 
 #[tokio::test]
