@@ -2,44 +2,29 @@
 //!
 //! Whatever is slow (MediaMTX, Redis, webhooks) runs in its edge's own task and comes back as an event.
 
+pub(crate) mod edges;
 mod lines;
 mod perform;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use mtxfleet_leader::election::LeaseAnswer;
-use mtxfleet_wire::{Control, DrainRefusal, DrainView, Forgotten, MemberView, Role, Terms};
+use mtxfleet_wire::{Control, DrainRefusal, DrainView, Forgotten, MemberView, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::config::CameraFields;
-use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::clock::Clock;
-use crate::edge::cloud::CloudHandle;
-use crate::edge::diagnostics::Diagnostics;
-use crate::edge::forwarder::Forwarder;
-use crate::edge::gossip::Gossip;
-use crate::edge::http::{EventFeed, HttpRequest, Snapshot};
-use crate::edge::inventory;
-use crate::edge::load_balancer::{AgentCheck, Poll};
-use crate::edge::mediamtx::{MediaMtx, Pulls, RemovedPaths, Warmer};
-use crate::edge::names::Names;
-use crate::edge::registry::{RegistryEvent, RegistryHandle};
-use crate::edge::resolver::Resolver;
-use crate::edge::state_file::StateFile;
-use crate::edge::system::MachineSampler;
-use crate::edge::webhook::Webhooks;
-use crate::node::cameras::InventoryNews;
+use crate::edge::http::{HttpRequest, Snapshot};
+use crate::edge::registry::RegistryEvent;
 use crate::node::drain::Saved;
 use crate::node::effect::{Effect, Pace};
-use crate::node::event::{Checked, Event, Ticket, Via};
-use crate::node::health::availability::Record;
-use crate::node::server::sample::{ServerProblem, ServerSample};
-use crate::node::sizing::controls::SavedControls;
+use crate::node::event::{Event, Ticket, Via};
 use crate::node::{Node, Now};
+use edges::Edges;
 
 /// A step of a drain.
 const BRISK: Duration = Duration::from_millis(100);
@@ -50,66 +35,7 @@ const STOP_WITHIN: Duration = Duration::from_secs(2);
 /// An agent that ends with its drain, or with its machine, still shows the record for this long: `mtxfleet drain --wait` looks every 250 ms.
 const LAST_LOOK: Duration = Duration::from_secs(1);
 
-/// Everything outside that effects go to.
-#[expect(missing_debug_implementations, reason = "its parts are not all Debug, and nobody prints it")]
-pub struct Edges {
-    pub gossip: Gossip,
-    pub registry: Option<RegistryHandle>,
-    /// `None` where no cloud is configured.
-    pub cloud: Option<CloudHandle>,
-    pub mediamtx: Arc<MediaMtx>,
-    pub warmer: Warmer,
-    pub removed_paths: RemovedPaths,
-    /// `None` where no inventory of cameras is configured.
-    pub pulls: Option<Pulls>,
-    /// Of cameras in the registry.
-    pub inventory: inventory::Reading<CameraFields>,
-    pub resolver: Option<Arc<Resolver>>,
-    pub agent_check: Arc<AgentCheck>,
-    pub webhooks: Webhooks,
-    pub feed: EventFeed,
-    pub snapshot: watch::Sender<Arc<Snapshot>>,
-    pub state_file: StateFile<Saved>,
-    pub terms_file: StateFile<Terms>,
-    pub controls_file: StateFile<SavedControls>,
-    pub machine: MachineSampler,
-    /// Answers from this node's recordings that are under way.
-    pub recordings_fetched: Arc<AtomicU32>,
-    pub forwarder: Forwarder,
-    pub availability: AvailabilityFile,
-    /// `mediamtx.restart_command`; empty where none is configured.
-    pub restart_command: Vec<String>,
-    pub checked: mpsc::Sender<Checked>,
-    pub diagnostics: Diagnostics,
-    pub names: Names,
-}
-
-/// Everything outside that events come from.
-#[expect(missing_debug_implementations, reason = "its parts are not all Debug, and nobody prints it")]
-pub struct Inbox {
-    pub peers: mpsc::Receiver<Vec<crate::node::event::Peer>>,
-    /// `None` where no registry is configured.
-    pub registry: Option<mpsc::Receiver<RegistryEvent>>,
-    /// `None` where no cloud is configured.
-    pub cloud: Option<mpsc::Receiver<Event>>,
-    /// `None` where no recording is to be kept.
-    pub archive: Option<mpsc::Receiver<Event>>,
-    pub polls: mpsc::Receiver<Poll>,
-    /// `None` where the inventory is no file.
-    pub inventory: Option<mpsc::Receiver<InventoryNews>>,
-    /// Of pulled cameras: what [`Pulls`] found out.
-    pub pulls: Option<mpsc::Receiver<Event>>,
-    pub http: mpsc::Receiver<HttpRequest>,
-    /// Other settings, when the configuration was read again.
-    pub reloads: mpsc::Receiver<Event>,
-    /// What other agents have seen, after the start.
-    pub learned: mpsc::Receiver<Record>,
-    pub looks: mpsc::Receiver<Result<ServerSample, ServerProblem>>,
-    pub checked: mpsc::Receiver<Checked>,
-}
-
-#[expect(missing_debug_implementations, reason = "its parts are not all Debug, and nobody prints it")]
-pub struct EventLoop {
+pub(crate) struct EventLoop {
     clock: Clock,
     cluster: String,
     node: Node,
@@ -173,18 +99,14 @@ impl EventLoop {
     ///
     /// # Errors
     /// [`GossipEnded`], with everything given back that another node can take up.
-    pub async fn run(
-        mut self,
-        first: Vec<Effect>,
-        mut inbox: Inbox,
-        stop: impl Future<Output = ()>,
-    ) -> Result<(), GossipEnded> {
+    pub async fn run(mut self, first: Vec<Effect>, stop: impl Future<Output = ()>) -> Result<(), GossipEnded> {
         self.perform(first).await;
         let mut ended = Ok(());
         let mut stop = std::pin::pin!(stop);
         let mut next_tick = Instant::now();
         while !self.exit {
             let wake = self.wake();
+            let Edges { fleet, api, events, .. } = &mut self.edges;
             let event = tokio::select! {
                 () = &mut stop => break,
                 () = tokio::time::sleep_until(next_tick) => {
@@ -194,30 +116,23 @@ impl EventLoop {
                     Event::Tick
                 }
                 () = tokio::time::sleep_until(wake) => Event::Tick,
-                Some(look) = inbox.looks.recv() => Event::Server(look),
-                Some(seen) = inbox.checked.recv() => Event::Checked(seen),
-                peers = inbox.peers.recv() => match peers {
+                Some(event) = events.next() => event,
+                peers = fleet.peers.recv() => match peers {
                     Some(peers) => Event::Peers(peers),
                     None => {
                         ended = Err(GossipEnded);
                         break;
                     }
                 },
-                Some(event) = from_some(&mut inbox.registry) => match self.of_registry(event) {
+                Some(event) = from_some(&mut fleet.registry_events) => match self.of_registry(event) {
                     Some(event) => event,
                     None => continue,
                 },
-                Some(event) = from_some(&mut inbox.cloud) => event,
-                Some(event) = from_some(&mut inbox.archive) => event,
-                Some(news) = from_some(&mut inbox.inventory) => Event::Inventory(news),
-                Some(event) = from_some(&mut inbox.pulls) => event,
-                Some(poll) = inbox.polls.recv() => {
-                    self.edges.names.asked_from(poll.from);
+                Some(poll) = fleet.polls.recv() => {
+                    self.edges.fleet.names.asked_from(poll.from);
                     Event::BalancerPolled { who: poll.who, word: poll.said }
                 }
-                Some(request) = inbox.http.recv() => self.of_http(request),
-                Some(event) = inbox.reloads.recv() => event,
-                Some(record) = inbox.learned.recv() => Event::Learned(record),
+                Some(request) = api.requests.recv() => self.of_http(request),
             };
             self.turn(event).await;
         }
@@ -239,14 +154,14 @@ impl EventLoop {
         }
         // Who hears of it now asks for it at once, and need not find out at its next ask.
         if std::mem::take(&mut self.is_lease_free) {
-            self.edges.gossip.tell().await;
+            self.edges.fleet.gossip.tell().await;
         }
         // Who orchestrates is looked for by those that miss one.
         let acts = self.node.acts(self.clock.mono());
         if std::mem::replace(&mut self.acted, acts) != acts {
             let what = if acts { "this node is" } else { "this node is no longer" };
             tracing::info!("{what} the orchestrator of its role");
-            self.edges.cloud.as_ref().inspect(|cloud| cloud.set_acts(acts));
+            self.edges.fleet.cloud.as_ref().inspect(|cloud| cloud.set_acts(acts));
             self.show();
         }
         // Who asked may have gone.
@@ -268,11 +183,12 @@ impl EventLoop {
     fn show(&mut self) {
         let now = self.now();
         self.shown = Some(Instant::now());
-        if let Some(cloud) = &self.edges.cloud {
+        if let Some(cloud) = &self.edges.fleet.cloud {
             cloud.stats().launched(&self.node.take_launched());
-            cloud.set_needed(self.node.is_needed_though_ill());
             cloud.set_heard(&self.node.live_instances(), &self.node.replaced_instances());
         }
+        let is_needed = self.node.is_needed_though_ill();
+        self.edges.fleet.balancers.iter().for_each(|balancer| balancer.set_needed(is_needed));
         self.edges.snapshot.send_replace(Arc::new(Snapshot {
             node: self.node.member_view(),
             fleet: self.node.fleet_view(now, &self.cluster),
@@ -298,9 +214,9 @@ impl EventLoop {
             }
             RegistryEvent::Fenced { number, answer } => Some(Event::FencedWritten { number, answer }),
             RegistryEvent::WorkerReport(report) => Some(Event::WorkerReport { report, via: Via::Registry }),
-            RegistryEvent::Cameras(fields) => self.edges.inventory.take(Ok(fields)).map(Event::Inventory),
+            RegistryEvent::Cameras(fields) => self.edges.server.inventory.take(Ok(fields)).map(Event::Inventory),
             RegistryEvent::Seeds(seeds) => {
-                self.edges.gossip.add_seeds(seeds.iter().filter_map(|seed| seed.gossip.parse().ok()).collect());
+                self.edges.fleet.gossip.add_seeds(seeds.iter().filter_map(|seed| seed.gossip.parse().ok()).collect());
                 Some(Event::Registered(seeds.into_iter().map(|seed| seed.node).collect()))
             }
         }
@@ -341,11 +257,11 @@ impl EventLoop {
     async fn read_machine(&mut self) {
         if self.machine_read.is_none_or(|read| read.elapsed() >= MACHINE_EVERY) {
             self.machine_read = Some(Instant::now());
-            let sample = self.edges.machine.sample();
-            let fetched = self.edges.recordings_fetched.load(Ordering::Relaxed);
-            let sent = self.edges.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
+            let sample = self.edges.server.machine.sample();
+            let fetched = self.edges.api.recordings_fetched.load(Ordering::Relaxed);
+            let sent = self.edges.fleet.resolver.as_ref().is_some_and(|resolver| resolver.has_sent());
             let diagnostics = Event::Diagnostics(self.edges.diagnostics.look());
-            let names = self.edges.names.news().map(Event::Names);
+            let names = self.edges.fleet.names.news().map(Event::Names);
             let seen = [Event::Machine(sample), Event::RecordingsFetched(fetched), diagnostics];
             for event in seen.into_iter().chain(sent.then_some(Event::SentToOwner)).chain(names) {
                 let effects = self.node.apply(self.now(), event);
@@ -379,22 +295,22 @@ impl EventLoop {
         let gives_up = effects.iter().any(is_release);
         self.perform(effects).await;
         self.save().await;
-        self.edges.availability.flush(self.node.availability_record(), STOP_WITHIN).await;
-        if let Some(registry) = &self.edges.registry {
+        self.edges.files.availability.flush(self.node.availability_record(), STOP_WITHIN).await;
+        if let Some(registry) = &self.edges.fleet.registry {
             registry.flush(STOP_WITHIN).await;
         }
         if gives_up {
-            self.edges.gossip.be_heard().await;
+            self.edges.fleet.gossip.be_heard().await;
         }
-        self.edges.webhooks.flush(STOP_WITHIN).await;
+        self.edges.api.webhooks.flush(STOP_WITHIN).await;
         if self.exit || self.node.is_offline() {
             tokio::time::sleep(LAST_LOOK).await;
         }
         // A drained node is gone for good, unless its machine was to be kept; anyone else may be back in a moment.
         if self.node.leaves_for_good() {
-            self.edges.gossip.leave().await;
+            self.edges.fleet.gossip.leave().await;
         } else {
-            self.edges.gossip.stop().await;
+            self.edges.fleet.gossip.stop().await;
         }
     }
 }

@@ -6,7 +6,7 @@ pub mod command;
 pub mod command_line;
 pub mod config;
 pub mod edge;
-pub mod event_loop;
+mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(test)]

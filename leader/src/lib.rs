@@ -27,6 +27,7 @@ pub mod growing;
 pub mod health;
 pub mod lifecycle;
 mod note;
+mod own_report;
 pub mod term_check;
 
 pub mod random;
@@ -40,6 +41,7 @@ pub use fleet_view::{Fleet, Member, Peer};
 pub use node_view::Assessed;
 pub use note::Note;
 pub use orchestrator::{Manner, Orchestrator, Steered};
+pub use own_report::OwnReport;
 
 /// So many cases of a property; `PROPTEST_CASES` overrides.
 #[cfg(test)]

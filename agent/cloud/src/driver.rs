@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
 use mtxfleet_leader::lifecycle::{HookAnswer, HookAsk};
-use mtxfleet_node::effect::BalancerWord;
+use mtxfleet_load_balancer::LoadBalancer;
 use mtxfleet_node::event::Event;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
 use tokio::sync::mpsc;
@@ -31,11 +31,10 @@ pub(crate) trait Driver: std::fmt::Debug + Send + Sync {
         Ok(HookAnswer::Over)
     }
 
-    /// For load balancers that ask nobody, and have to be told.
-    fn set_word(&self, _: BalancerWord) {}
-
-    /// For the same, of an ill node: whether newcomers are to come here all the same.
-    fn set_needed(&self, _: Option<bool>) {}
+    /// The cloud's own, which this machine is to be in while it serves.
+    fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
+        None
+    }
 
     /// Machines whose agents are alive, and answer for themselves, and others that were replaced, for which nobody does.
     fn set_heard(&self, _live: &BTreeSet<InstanceId>, _replaced: &BTreeSet<InstanceId>) {}

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Group};
 use mtxfleet_leader::lifecycle::{HookAnswer, HookAsk};
-use mtxfleet_node::effect::BalancerWord;
+use mtxfleet_load_balancer::LoadBalancer;
 use mtxfleet_node::event::Event;
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_wire::{ClusterName, InstanceId, Role};
@@ -203,14 +203,10 @@ impl CloudHandle {
         self.acts.send_replace(acts);
     }
 
-    /// For balancers that ask nobody, and have to be told.
-    pub fn set_word(&self, word: BalancerWord) {
-        self.driver.set_word(word);
-    }
-
-    /// For the same, of an ill node: whether newcomers are to come here all the same.
-    pub fn set_needed(&self, is_needed: Option<bool>) {
-        self.driver.set_needed(is_needed);
+    /// The cloud's own, if it has one.
+    #[must_use]
+    pub fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
+        self.driver.load_balancer()
     }
 
     /// Machines whose agents are alive, and answer for themselves, and others that were replaced, for which nobody does.

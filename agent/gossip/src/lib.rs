@@ -32,13 +32,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig};
-use mtxfleet_leader::Peer;
-use mtxfleet_leader::plan::Plan;
-use mtxfleet_wire::{
-    CamerasReport, ClusterName, Control, DecisionsReport, DrainReport, LoadReport, NodeFacts, NodeId, SettingsReport,
-    StreamReport, TermsReport, UnixMillis,
-};
-use serde::Serialize;
+use mtxfleet_leader::{OwnReport, Peer};
+use mtxfleet_wire::{ClusterName, NodeId, StreamReport, UnixMillis};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -50,7 +45,7 @@ pub use seeds::{InvalidSeed, Seed};
 use codec::Codec;
 use peers::View;
 use probe::ProbeSender;
-use publish::TooLong;
+use publish::{TooLong, encode};
 use reporting::report_peers;
 use seal::{Opener, Sealer, Sender};
 use sealed_transport::{Loss, SealedSocket, SealedTransport};
@@ -236,75 +231,30 @@ impl Gossip {
 
     /// # Errors
     /// [`GossipError::TooLong`].
-    pub async fn set_facts(&self, facts: &NodeFacts) -> Result<(), GossipError> {
-        self.set(publish::FACTS, facts).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_load(&self, load: &LoadReport) -> Result<(), GossipError> {
-        self.set(publish::LOAD, load).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_drain(&self, drain: Option<&DrainReport>) -> Result<(), GossipError> {
-        self.set_or_delete(publish::DRAIN, drain).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_moves(&self, moves: Option<&DrainReport>) -> Result<(), GossipError> {
-        self.set_or_delete(publish::MOVES, moves).await
-    }
-
-    async fn set_or_delete<T: Serialize + Sync>(
-        &self,
-        key: &'static str,
-        value: Option<&T>,
-    ) -> Result<(), GossipError> {
-        let Some(value) = value else {
-            let chitchat = self.handle.chitchat();
-            delete(chitchat.lock().await.self_node_state(), key);
-            return Ok(());
+    pub async fn set(&self, report: OwnReport) -> Result<(), GossipError> {
+        let (key, value) = match report {
+            OwnReport::Facts(facts) => (publish::FACTS, Some(encode(&facts))),
+            OwnReport::Load(load) => (publish::LOAD, Some(encode(&load))),
+            OwnReport::Drain(drain) => (publish::DRAIN, drain.as_ref().map(encode)),
+            OwnReport::Moves(moves) => (publish::MOVES, moves.as_ref().map(encode)),
+            OwnReport::Plan(plan) => (publish::PLAN, Some(encode(&plan))),
+            OwnReport::Obeyed(plan) => (publish::PLAN, plan.as_deref().map(encode)),
+            OwnReport::Decisions(decisions) => (publish::DECISIONS, Some(encode(&decisions))),
+            OwnReport::Controls(controls) => (publish::CONTROLS, Some(encode(&controls))),
+            OwnReport::Settings(settings) => (publish::SETTINGS, Some(encode(&settings))),
+            OwnReport::Terms(terms) => (publish::TERMS, Some(encode(&terms))),
+            OwnReport::Cameras(cameras) => (publish::CAMERAS, Some(encode(&cameras))),
+            OwnReport::Streams(streams) => {
+                self.set_streams(&streams).await;
+                return Ok(());
+            }
         };
-        self.set(key, value).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_terms(&self, terms: &TermsReport) -> Result<(), GossipError> {
-        self.set(publish::TERMS, terms).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_plan(&self, plan: Option<&Plan>) -> Result<(), GossipError> {
-        self.set_or_delete(publish::PLAN, plan).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_decisions(&self, decisions: &DecisionsReport) -> Result<(), GossipError> {
-        self.set(publish::DECISIONS, decisions).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_controls(&self, controls: &[Control]) -> Result<(), GossipError> {
-        self.set(publish::CONTROLS, &controls).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_cameras(&self, cameras: &CamerasReport) -> Result<(), GossipError> {
-        self.set(publish::CAMERAS, cameras).await
-    }
-
-    /// # Errors
-    /// [`GossipError::TooLong`].
-    pub async fn set_settings(&self, settings: &SettingsReport) -> Result<(), GossipError> {
-        self.set(publish::SETTINGS, settings).await
+        let value = value.transpose().map_err(|TooLong(bytes)| {
+            GossipCounters::add(&self.counters.oversize_values, 1);
+            GossipError::TooLong { key, bytes }
+        })?;
+        set(self.handle.chitchat().lock().await.self_node_state(), key, value);
+        Ok(())
     }
 
     /// All streams of this node. Those that find no room in their part of the report are there without some of their legs; their
@@ -316,11 +266,7 @@ impl Gossip {
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
         for (key, value) in publish::STREAMS.iter().zip(shards) {
-            match value {
-                // chitchat compares: a value that is the same is not sent again.
-                Some(value) => state.set(key, value),
-                None => delete(state, key),
-            }
+            set(state, key, value);
         }
         not_whole
     }
@@ -385,15 +331,6 @@ impl Gossip {
         }
         self.stop().await;
     }
-
-    async fn set<T: Serialize>(&self, key: &'static str, value: &T) -> Result<(), GossipError> {
-        let value = publish::encode(value).map_err(|TooLong(bytes)| {
-            GossipCounters::add(&self.counters.oversize_values, 1);
-            GossipError::TooLong { key, bytes }
-        })?;
-        self.handle.chitchat().lock().await.self_node_state().set(key, value);
-        Ok(())
-    }
 }
 
 impl std::fmt::Debug for Gossip {
@@ -408,9 +345,12 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], GossipError> {
     Ok(bytes)
 }
 
-fn delete(state: &mut chitchat::NodeState, key: &str) {
-    if state.contains_key(key) {
-        state.delete(key);
+/// chitchat compares: a value that is the same is not sent again.
+fn set(state: &mut chitchat::NodeState, key: &str, value: Option<String>) {
+    match value {
+        Some(value) => state.set(key, value),
+        None if state.contains_key(key) => state.delete(key),
+        None => {}
     }
 }
 

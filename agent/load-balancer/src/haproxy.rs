@@ -35,6 +35,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::LoadBalancer;
 use super::players::{self, Shown};
 
 /// A poller that sends a line does so with its connection; one that does not waits for the answer this long. To that
@@ -159,16 +160,6 @@ impl AgentCheck {
         self.shown.clone()
     }
 
-    /// Every poll that is answered after this call gets this word.
-    pub fn set_word(&self, word: BalancerWord) {
-        self.word.send_replace(Some(word));
-    }
-
-    /// Load balancers of these zones have enough nodes beside them.
-    pub fn set_served(&self, zones: BTreeSet<String>) {
-        self.served.send_replace(zones);
-    }
-
     #[must_use]
     pub fn counters(&self) -> AgentCheckCounters {
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -178,6 +169,17 @@ impl AgentCheck {
             broken: of(&self.counters.broken),
             unreported: of(&self.counters.unreported),
         }
+    }
+}
+
+impl LoadBalancer for AgentCheck {
+    /// Every poll that is answered after this call gets this word.
+    fn set_word(&self, word: BalancerWord) {
+        self.word.send_replace(Some(word));
+    }
+
+    fn set_served(&self, zones: BTreeSet<String>) {
+        self.served.send_replace(zones);
     }
 }
 

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::cloud::CloudAsk;
 use mtxfleet_leader::election::LeaseOrder;
 use mtxfleet_leader::lifecycle::HookAsk;
-use mtxfleet_leader::plan::Plan;
 use mtxfleet_wire::{
-    CamerasReport, Control, DecisionsReport, DrainId, DrainRefusal, DrainReport, DrainView, FleetEvent, LegRecord,
-    LoadReport, NodeId, NodeRecord, Role, SettingsReport, StreamName, StreamRecord, StreamReport, Terms, TermsReport,
+    DrainId, DrainRefusal, DrainView, FleetEvent, LegRecord, NodeId, NodeRecord, Role, StreamName, StreamRecord, Terms,
     Token, WorkerReport,
 };
 
@@ -23,28 +22,10 @@ use crate::inventory::Camera;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Gossip: how this node is reached through TLS has changed.
-    PublishFacts(Box<mtxfleet_wire::NodeFacts>),
-    /// Gossip: what changes every second.
-    PublishLoad(LoadReport),
-    /// Gossip: all streams of this node, given whenever one of them changed.
-    PublishStreams(Arc<[StreamReport]>),
-    /// Gossip: the drain, or that there is none.
-    PublishDrain(Option<DrainReport>),
-    /// Gossip key `moves`; `None` takes it away.
-    PublishMoves(Option<DrainReport>),
-    /// Gossip: what this node wants as an orchestrator.
-    PublishPlan(Box<Plan>),
-    /// Gossip, in the same place: the plan by which this node drains, while it does.
-    PassPlanOn(Option<Arc<Plan>>),
-    /// Gossip: its last decisions.
-    PublishDecisions(Box<DecisionsReport>),
+    /// By gossip.
+    Publish(OwnReport),
     /// Write this to disk, so that it outlives the agent.
     PersistControls(SavedControls),
-    /// Gossip: the newest orders to pause or resume.
-    PublishControls(Vec<Control>),
-    /// Gossip: which of the fleet's settings this node has.
-    PublishSettings(SettingsReport),
     /// Redis: this node's whole projection, and records of dead peers it speaks for.
     Project(Box<Projection>),
     /// Redis pub/sub and event log, SSE, webhook.
@@ -66,7 +47,7 @@ pub enum Effect {
         node: NodeId,
     },
     /// Write this to disk (`None`: remove the file) before anything after it in the list is done, but for
-    /// [`Effect::PublishDrain`].
+    /// [`OwnReport::Drain`].
     Persist(Option<Saved>),
     /// Ask Redis for a lease; [`super::event::Event::LeaseAnswered`] is the answer, always.
     Lease(LeaseOrder),
@@ -78,8 +59,6 @@ pub enum Effect {
     AnswerHook(HookAsk),
     /// Write the terms to disk; [`super::event::Event::TermsSaved`] says whether they are there.
     SaveTerms(Terms),
-    /// Gossip: what this node knows of the orchestrators' terms.
-    PublishTerms(TermsReport),
     /// What the agent-check answers from now on.
     BalancerWord(BalancerWord),
     /// Zones whose load balancers are to send next to nobody here ([`super::publishing`]).
@@ -103,8 +82,6 @@ pub enum Effect {
         camera: Arc<Camera>,
         after: Duration,
     },
-    /// Gossip: the inventory in force here, and what is wrong with cameras.
-    PublishCameras(CamerasReport),
     Disconnect {
         protocol: Protocol,
         session: String,

@@ -32,6 +32,7 @@ pub mod verdict;
 mod view;
 
 use mtxfleet_drain::{Archived, Drain, Observation};
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::fleet_view::Change;
 use mtxfleet_leader::{Fleet, Member, Peer};
@@ -262,7 +263,7 @@ impl Node {
             Event::Learned(record) => self.health.availability.learn(record),
             Event::Settings(report) => {
                 self.fleet.me_mut().peer.settings = Some(report.clone());
-                self.out.push(Effect::PublishSettings(report));
+                self.out.push(Effect::Publish(OwnReport::Settings(report)));
             }
             Event::Reloaded(settings) => self.follow(*settings),
         }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
+use mtxfleet_leader::OwnReport;
 use mtxfleet_wire::{
     CamerasReport, DrainReport, Liveness, Mono, NodeId, NodeState, Phase, PlanId, Role, StreamName, StreamReport,
 };
@@ -147,31 +148,31 @@ impl Publishing {
         // First: who hears of a stream is not to read it in clear for a moment.
         if let Some(facts) = me.facts.as_ref().filter(|facts| facts.tls != self.said.tls) {
             self.said.tls.clone_from(&facts.tls);
-            out.push(Effect::PublishFacts(Box::new(facts.clone())));
+            out.push(Effect::Publish(OwnReport::Facts(Box::new(facts.clone()))));
         }
         if is_news(&mut self.said.drain, &me.drain) {
-            out.push(Effect::PublishDrain(me.drain.clone()));
+            out.push(Effect::Publish(OwnReport::Drain(me.drain.clone())));
         }
         // An orchestrator that was started again, and that nobody could follow meanwhile, would else know of no drain, and put
         // this node back.
         let obeyed = of.sizing.plans.obeyed(view.role(), &of.sizing.leadership);
         let plan = obeyed.filter(|_| of.drain.is_by_plan());
         if self.said.plan.replace(plan.map(|plan| plan.id)).flatten() != plan.map(|plan| plan.id) {
-            out.push(Effect::PassPlanOn(plan.cloned()));
+            out.push(Effect::Publish(OwnReport::Obeyed(plan.cloned())));
         }
         // Before the streams: whoever hears of a stream's new reader has heard then how many there are.
         self.tell_load(view, of, out);
         if is_news(&mut self.said.moves, &me.moves) {
-            out.push(Effect::PublishMoves(me.moves.clone()));
+            out.push(Effect::Publish(OwnReport::Moves(me.moves.clone())));
         }
         let said = self.said.streams.replace(Arc::clone(&me.streams));
         if said.is_none_or(|said| !Arc::ptr_eq(&said, &me.streams)) {
-            out.push(Effect::PublishStreams(Arc::clone(&me.streams)));
+            out.push(Effect::Publish(OwnReport::Streams(Arc::clone(&me.streams))));
         }
         if let Some(cameras) = &me.cameras
             && is_news(&mut self.said.cameras, cameras)
         {
-            out.push(Effect::PublishCameras(cameras.clone()));
+            out.push(Effect::Publish(OwnReport::Cameras(cameras.clone())));
         }
     }
 
@@ -197,7 +198,7 @@ impl Publishing {
             let projection = projection::make(view, &mut said.records, speaks);
             out.push(Effect::Project(Box::new(projection)));
         }
-        out.push(Effect::PublishLoad(load.clone()));
+        out.push(Effect::Publish(OwnReport::Load(load.clone())));
     }
 
     fn tell_resolver(&mut self, view: View<'_>, out: &mut Outbox) {

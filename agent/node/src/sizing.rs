@@ -22,6 +22,7 @@ mod views;
 
 use std::time::Duration;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::election::{Duty, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
@@ -316,11 +317,11 @@ impl Sizing {
             out.push(Effect::WriteFenced(FencedWrites { number, role, token, decision: Some(decision) }));
         }
         if let Some(report) = self.log.report(now, made) {
-            out.push(Effect::PublishDecisions(Box::new(report)));
+            out.push(Effect::Publish(OwnReport::Decisions(Box::new(report))));
         }
         if let Some(plan) = steered.plan {
             self.plans.make(plan.clone());
-            out.push(Effect::PublishPlan(Box::new(plan)));
+            out.push(Effect::Publish(OwnReport::Plan(Box::new(plan))));
         }
     }
 

@@ -138,7 +138,9 @@ fn a_server_that_is_away_is_a_state_and_its_figures_are_unknown_not_zero() {
     assert_eq!(word(&world.after(1_000).apply(away())), None, "one look that fails takes nothing out");
     let effects = world.after(4_000).apply(away());
     assert_eq!(word(&effects), Some(BalancerWord::Down));
-    let load = effects.iter().find_map(|effect| if let Effect::PublishLoad(load) = effect { Some(load) } else { None });
+    let load = effects
+        .iter()
+        .find_map(|effect| if let Effect::Publish(OwnReport::Load(load)) = effect { Some(load) } else { None });
     let load = load.expect("said");
     assert_eq!((load.workers, load.cameras, load.outbound), (None, None, None));
     assert!(world.node.readiness(world.now).is_err());
@@ -275,7 +277,7 @@ fn a_path_that_is_only_listed_is_not_carried() {
     let ended = PathSample { name: "cam9".into(), source: "rtspSource".into(), ..PathSample::default() };
     let at = world.now.mono;
     let effects = world.apply(Event::Server(Ok(ServerSample { at, paths: vec![ended], ..ServerSample::default() })));
-    assert!(effects.contains(&Effect::PublishStreams(Arc::default())), "{effects:?}");
+    assert!(effects.contains(&Effect::Publish(OwnReport::Streams(Arc::default()))), "{effects:?}");
 }
 
 #[test]

@@ -11,21 +11,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
 
-use self::api::Api;
 use self::configuration::Configuration;
-use self::fleet::Fleet;
-use self::server::Server;
 use self::settings::node_settings;
 use self::wiring::Wiring;
 use super::process::{LogLevel, log_by, stop_signal};
 use crate::config::Config;
 use crate::edge::availability_file::AvailabilityFile;
-use crate::edge::system::MachineSampler;
 use crate::edge::systemd::Systemd;
 use crate::edge::{cloud, state_file, tls};
-use crate::event_loop::{Edges, EventLoop, Inbox};
+use crate::event_loop::EventLoop;
+use crate::event_loop::edges::{Api, Edges, Files, Fleet, Server};
 use crate::node::{Node, Now};
 
 #[derive(Debug, clap::Args)]
@@ -67,66 +63,30 @@ async fn on_this_machine(config: Config, path: &Path) -> anyhow::Result<Config> 
 async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> anyhow::Result<()> {
     let mut wiring = Wiring::open(config, path)?;
     wiring.follow(move |config| log(&config.log.level));
-    let (state_file, drain) = wiring.file("drain.json")?;
-    let (terms_file, terms) = wiring.file("terms.json")?;
-    let (controls_file, controls) = wiring.file("controls.json")?;
-    let availability = AvailabilityFile::new(&wiring.state);
+    let (drain, drained) = wiring.file("drain.json")?;
+    let (terms, known_terms) = wiring.file("terms.json")?;
+    let (controls, ordered) = wiring.file("controls.json")?;
+    let files = Files { drain, terms, controls, availability: AvailabilityFile::new(&wiring.state) };
+
     let configuration = Configuration::open(&wiring)?;
-    let fleet = Fleet::start(&mut wiring, &configuration.report()).await?;
+    let fleet = Fleet::start(&mut wiring, configuration.report()).await?;
     let server = Server::start(&mut wiring)?;
-    let (api, logins) = Api::start(&mut wiring, &configuration, &fleet, &server, &availability).await?;
-    let (mut reloading, orders, reloads) = configuration.start(&mut wiring, &fleet, &api, logins);
+    let (api, http, logins) = Api::start(&mut wiring, &configuration, &fleet, &server, &files.availability).await?;
+    let (mut reloading, orders) = configuration.start(&mut wiring, &fleet, &api, logins);
     let diagnostics = fleet.diagnostics(&mut wiring);
 
-    let Wiring { config, clock, started, snapshot, pace, .. } = wiring;
+    let Wiring { config, clock, started, snapshot, pace, events, .. } = wiring;
     let now = Now { mono: clock.mono(), wall: started };
-    let settings = node_settings(&config, fleet.facts, terms.unwrap_or_default(), controls.unwrap_or_default());
-    let (node, first) = Node::start(settings, drain, now);
-    let node = node.with_availability(availability.load(), now);
-    let (gossip, moves, (checked_in, checked)) = (fleet.gossip.counters(), diagnostics.moves(), mpsc::channel(8));
-    let edges = Edges {
-        gossip: fleet.gossip,
-        registry: fleet.registry,
-        cloud: fleet.cloud,
-        resolver: fleet.resolver,
-        agent_check: fleet.agent_check,
-        names: fleet.names,
-        mediamtx: server.mediamtx,
-        warmer: server.warmer,
-        removed_paths: server.removed_paths,
-        pulls: server.pulls,
-        inventory: server.inventory_in_registry,
-        webhooks: api.webhooks,
-        feed: api.feed,
-        recordings_fetched: api.recordings_fetched,
-        forwarder: api.forwarder,
-        machine: MachineSampler::new(config.mediamtx.recording_dir.clone()),
-        restart_command: config.mediamtx.restart_command.clone(),
-        checked: checked_in,
-        snapshot,
-        state_file,
-        terms_file,
-        controls_file,
-        availability,
-        diagnostics,
-    };
-    let inbox = Inbox {
-        peers: fleet.peers,
-        registry: fleet.registry_events,
-        cloud: fleet.cloud_answers,
-        polls: fleet.polls,
-        inventory: server.inventory,
-        pulls: server.pull_events,
-        looks: server.looks,
-        archive: api.uploads,
-        http: api.requests,
-        learned: api.learned,
-        reloads,
-        checked,
-    };
+    let settings =
+        node_settings(&config, fleet.facts.clone(), known_terms.unwrap_or_default(), ordered.unwrap_or_default());
+    let (node, first) = Node::start(settings, drained, now);
+    let node = node.with_availability(files.availability.load(), now);
+    let (gossip, moves) = (fleet.gossip.counters(), diagnostics.moves());
+    let edges = Edges { fleet, server, api, files, diagnostics, snapshot, events };
     tracing::info!(
-        node = %config.node.id, role = %config.node.role, cluster = %config.cluster.name, http = %api.server.address(), "agent started"
+        node = %config.node.id, role = %config.node.role, cluster = %config.cluster.name, http = %http.address(), "agent started"
     );
+
     let (stop_signal, mut anew) = (stop_signal()?, None);
     let stop = async {
         tokio::select! {
@@ -135,7 +95,7 @@ async fn run(config: Config, path: PathBuf, log: LogLevel, hangup: Signal) -> an
         }
     };
     tokio::select! {
-        ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, inbox, stop) => ended?,
+        ended = EventLoop::new(clock, config.cluster.name.to_string(), node, edges, pace).run(first, stop) => ended?,
         last = gossip.later_start.wait() => {
             tracing::warn!("the others know a later start of this node: its clock was ahead then, or is behind; the agent starts anew");
             anew = Some(*last);

@@ -2,20 +2,29 @@
 
 use std::path::Path;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_wire::UnixMillis;
 
+use super::edges::{Api, Events, Files, Fleet, Server};
 use super::*;
 use crate::config::ClusterKey;
 use crate::edge::agent_login::AgentLogin;
-use crate::edge::gossip::GossipSettings;
-use crate::edge::load_balancer::AgentCheckSettings;
-use crate::edge::mediamtx::{MediaMtxSettings, WarmerSettings};
+use crate::edge::availability_file::AvailabilityFile;
+use crate::edge::diagnostics::{self, Diagnostics};
+use crate::edge::forwarder::Forwarder;
+use crate::edge::gossip::{Gossip, GossipSettings};
+use crate::edge::http::EventFeed;
+use crate::edge::inventory;
+use crate::edge::mediamtx::{MediaMtx, MediaMtxSettings, RemovedPaths, Warmer, WarmerSettings};
+use crate::edge::names::{self, Names};
 use crate::edge::state_dir::{StateDir, Writer};
-use crate::edge::{diagnostics, names};
+use crate::edge::state_file::StateFile;
+use crate::edge::system::MachineSampler;
+use crate::edge::webhook::Webhooks;
 use crate::node::driven::settings;
 
-/// With its state in `dir`. Its inbox is what a task of gossip that panicked leaves.
-async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
+/// With its state in `dir`. What it hears of peers is what a task of gossip that panicked leaves.
+async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
     crate::edge::tls::install_crypto();
     let clock = Clock::start();
     let node_settings = settings(Role::Ingestion);
@@ -34,25 +43,29 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         seed_refresh: Duration::from_secs(30),
         lose_in_1000: 0,
     };
-    let (gossip, peers) = Gossip::start(gossip, UnixMillis(1)).await.expect("starts");
+    let (gossip, _) = Gossip::start(gossip, UnixMillis(1)).await.expect("starts");
     let api = url::Url::parse("http://127.0.0.1:9").expect("valid");
     let mediamtx = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(1) };
     let mediamtx = Arc::new(MediaMtx::new(mediamtx).expect("valid"));
     let state_dir = StateDir::open(dir, Writer { node: id.clone(), instance: None }).expect("made");
-    let file = |name| StateFile::open(&state_dir, name).expect("opened");
-    let (polls_in, polls) = mpsc::channel(1);
-    let agent_check = AgentCheckSettings { listen: here, ready_heard: Default::default() };
-    let agent_check = AgentCheck::start(agent_check, polls_in).await;
     let starting = Snapshot::starting("lab", &id, UnixMillis(1));
-    let (checked_in, checked) = mpsc::channel(1);
     let (counters, told) = (gossip.counters(), gossip.advertised());
     let nothing = std::iter::empty();
     let diagnostics =
         Diagnostics::watch(id.clone(), counters, here.to_string(), told, nothing, Vec::new(), diagnostics::look_up);
-    let edges = Edges {
+    let fleet = Fleet {
+        facts: node_settings.facts.clone(),
         gossip,
+        peers: mpsc::channel(1).1,
         registry: None,
+        registry_events: None,
         cloud: None,
+        resolver: None,
+        balancers: Vec::new(),
+        polls: mpsc::channel(1).1,
+        names: Names::follow(watch::channel(Default::default()).1, here.ip(), names::system_resolver),
+    };
+    let server = Server {
         removed_paths: RemovedPaths::start(
             Arc::clone(&mediamtx),
             StateFile::open(&state_dir, "paths.json").expect("opened"),
@@ -68,51 +81,38 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>, Inbox) {
         }),
         pulls: None,
         inventory: inventory::Reading::of_registry("/nowhere".into(), ClusterKey::new([1; 32])),
-        resolver: None,
-        agent_check: Arc::new(agent_check.expect("listens")),
-        webhooks: Webhooks::default(),
-        feed: EventFeed::default(),
-        snapshot: watch::channel(Arc::new(starting)).0,
-        state_file: file("drain.json"),
-        terms_file: StateFile::open(&state_dir, "terms.json").expect("opened"),
-        controls_file: StateFile::open(&state_dir, "controls.json").expect("opened"),
         machine: MachineSampler::new(None),
+        restart_command: Vec::new(),
+        checked: mpsc::channel(1).0,
+    };
+    let api = Api {
+        requests: mpsc::channel(1).1,
+        feed: EventFeed::default(),
+        webhooks: Webhooks::default(),
         recordings_fetched: Arc::default(),
         forwarder: Forwarder {
             client: reqwest::Client::new(),
             agent_login: AgentLogin { token: String::new(), before: None, certificates: Vec::new() },
         },
-        availability: AvailabilityFile::new(&state_dir),
-        restart_command: Vec::new(),
-        checked: checked_in,
-        diagnostics,
-        names: Names::follow(watch::channel(Default::default()).1, here.ip(), names::system_resolver),
     };
+    let files = Files {
+        drain: StateFile::open(&state_dir, "drain.json").expect("opened"),
+        terms: StateFile::open(&state_dir, "terms.json").expect("opened"),
+        controls: StateFile::open(&state_dir, "controls.json").expect("opened"),
+        availability: AvailabilityFile::new(&state_dir),
+    };
+    let snapshot = watch::channel(Arc::new(starting)).0;
+    let edges = Edges { fleet, server, api, files, diagnostics, snapshot, events: Events::new() };
     let now = Now { mono: clock.mono(), wall: Clock::wall() };
     let (node, first) = Node::start(node_settings, None, now);
-    drop(peers);
-    let inbox = Inbox {
-        peers: mpsc::channel(1).1,
-        registry: None,
-        cloud: None,
-        archive: None,
-        polls,
-        inventory: None,
-        pulls: None,
-        http: mpsc::channel(1).1,
-        reloads: mpsc::channel(1).1,
-        learned: mpsc::channel(1).1,
-        looks: mpsc::channel(1).1,
-        checked,
-    };
-    (EventLoop::new(clock, "lab".to_owned(), node, edges, watch::channel(Pace::Calm).0), first, inbox)
+    (EventLoop::new(clock, "lab".to_owned(), node, edges, watch::channel(Pace::Calm).0), first)
 }
 
 #[tokio::test]
 async fn an_agent_whose_gossip_has_ended_ends_with_an_error() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (agent, first, inbox) = an_agent(dir.path()).await;
-    let run = agent.run(first, inbox, std::future::pending());
+    let (agent, first) = an_agent(dir.path()).await;
+    let run = agent.run(first, std::future::pending());
     let ended = tokio::time::timeout(Duration::from_secs(20), run).await.expect("it ends");
     assert_eq!(ended, Err(GossipEnded));
 }
@@ -123,7 +123,7 @@ async fn what_hundreds_of_workers_report_is_one_write_and_on_disk_before_anythin
     let (mut agent, ..) = an_agent(dir.path()).await;
     // To write that there is no drain is to remove it.
     let file = dir.path().join("drain.json");
-    let reported = || [Effect::Persist(None), Effect::PublishDrain(None)];
+    let reported = || [Effect::Persist(None), Effect::Publish(OwnReport::Drain(None))];
     std::fs::write(&file, "").expect("written");
     for _ in 0..300 {
         agent.perform(reported().into()).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use mtxfleet_gossip::{Gossip, GossipSettings};
+use mtxfleet_leader::OwnReport;
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_wire::{
     Bitrate, ClusterName, Leg, LegId, LoadReport, NodeFacts, NodeId, Role, ServerHealth, StreamName, StreamReport,
@@ -64,13 +65,13 @@ pub async fn start(fleet: &Fleet, count: usize) -> Result<JoinSet<()>> {
             lose_in_1000: 0,
         };
         let (gossip, mut peers) = Gossip::start(settings, Clock::wall()).await?;
-        gossip.set_facts(&facts(fleet)).await?;
+        gossip.set(OwnReport::Facts(Box::new(facts(fleet)))).await?;
         gossip.set_streams(&(0..STREAMS).map(|at| stream(number, at)).collect::<Result<Vec<_>>>()?).await;
         tasks.spawn(async move {
             let mut second = tokio::time::interval(Duration::from_secs(1));
             for turn in 0_u32.. {
                 tokio::select! {
-                    _ = second.tick() => if gossip.set_load(&load(turn)).await.is_err() { break },
+                    _ = second.tick() => if gossip.set(OwnReport::Load(load(turn))).await.is_err() { break },
                     heard = peers.recv() => if heard.is_none() { break },
                 }
             }

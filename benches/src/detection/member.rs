@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use mtxfleet_gossip::{Gossip, GossipSettings};
-use mtxfleet_leader::Fleet;
+use mtxfleet_leader::{Fleet, OwnReport};
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
 
@@ -42,7 +42,7 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
         lose_in_1000,
     };
     let (gossip, mut peers) = Gossip::start(settings, Clock::wall()).await?;
-    gossip.set_facts(&facts()).await?;
+    gossip.set(OwnReport::Facts(Box::new(facts()))).await?;
     println!("up {}", gossip.advertised());
     let mut fleet = Fleet::new(NodeId::new(name)?, DEAD_AFTER);
     let mut said: BTreeMap<NodeId, Liveness> = BTreeMap::new();
@@ -51,7 +51,7 @@ async fn live(name: &str, lose_in_1000: u32, seeds: &[String]) -> Result<()> {
         tokio::select! {
             _ = tick.tick() => {
                 fleet.pass_time(clock.mono());
-                gossip.set_load(&load(fleet.silent().cloned().collect())).await?;
+                gossip.set(OwnReport::Load(load(fleet.silent().cloned().collect()))).await?;
             }
             now = peers.recv() => {
                 fleet.update(clock.mono(), now.context("gossip has ended")?);

@@ -19,7 +19,7 @@ use std::time::Duration;
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Metadata};
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError};
 use mtxfleet_leader::lifecycle::{Hook, HookAnswer, HookAsk, Word};
-use mtxfleet_node::effect::BalancerWord;
+use mtxfleet_load_balancer::LoadBalancer;
 use mtxfleet_node::event::Event;
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_wire::{ClusterName, ImageId, InstanceId, Role};
@@ -28,12 +28,12 @@ use tokio::time::Instant;
 
 use crate::driver::Driver;
 use crate::settings::{AwsCloud, Machine};
-use targets::Said;
+use targets::{Said, TargetGroups};
 
 #[derive(Debug, Clone)]
 pub(super) struct AwsSide {
     aws: Aws,
-    says: watch::Sender<Said>,
+    target_groups: TargetGroups,
     /// The group has heard that this machine serves, or it did so before this agent.
     launched: watch::Sender<bool>,
     /// While the machine is out of service, until when balancers may send newcomers; `None` before they were looked at.
@@ -61,7 +61,7 @@ impl AwsSide {
             tokio::spawn(outlook::follow_tags(aws.clone(), events.clone()));
         }
         tokio::spawn(targets::follow(aws.clone(), is_launched, said, until, events));
-        Ok(Self { aws, says, launched, newcomers_until })
+        Ok(Self { aws, target_groups: TargetGroups(says), launched, newcomers_until })
     }
 }
 
@@ -99,16 +99,12 @@ impl Driver for AwsSide {
         answer
     }
 
-    fn set_word(&self, word: BalancerWord) {
-        self.says.send_modify(|said| said.word = Some(word));
+    fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
+        Some(Arc::new(self.target_groups.clone()))
     }
 
     fn set_heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
         self.aws.heard(live, replaced);
-    }
-
-    fn set_needed(&self, is_needed: Option<bool>) {
-        self.says.send_if_modified(|said| std::mem::replace(&mut said.is_needed, is_needed) != is_needed);
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mtxfleet_aws::{Aws, Registration, TargetGroup};
 use mtxfleet_leader::cloud::CloudError;
+use mtxfleet_load_balancer::LoadBalancer;
 use mtxfleet_node::effect::BalancerWord;
 use mtxfleet_node::event::Event;
 use mtxfleet_node::publishing::balancers::ASKS;
@@ -23,6 +24,20 @@ const LAUNCHED: Duration = Duration::from_secs(5);
 /// A network load balancer goes on sending newcomers for so long after a target was taken out: AWS advises a delay of as much, and
 /// users measure it (aws/containers-roadmap, issue 470).
 const NEWCOMERS: Duration = Duration::from_secs(120);
+
+/// For [`follow`].
+#[derive(Debug, Clone)]
+pub(super) struct TargetGroups(pub(super) watch::Sender<Said>);
+
+impl LoadBalancer for TargetGroups {
+    fn set_word(&self, word: BalancerWord) {
+        self.0.send_modify(|said| said.word = Some(word));
+    }
+
+    fn set_needed(&self, is_needed: Option<bool>) {
+        self.0.send_if_modified(|said| std::mem::replace(&mut said.is_needed, is_needed) != is_needed);
+    }
+}
 
 /// What the node says.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -5,6 +5,7 @@ mod mock;
 
 use mock::Cloud;
 use mtxfleet_leader::lifecycle::Farewell;
+use mtxfleet_node::effect::BalancerWord;
 use mtxfleet_node::publishing::balancers::ASKS;
 
 use super::*;
@@ -181,7 +182,7 @@ async fn an_agent_that_was_started_again_looks_at_its_balancers_before_it_lets_i
     cloud.always("DescribeLifecycleHooks", hooks("mtxfleet"));
     let (events_in, _events) = mpsc::channel(8);
     let side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
-    side.set_word(BalancerWord::Drain);
+    side.target_groups.set_word(BalancerWord::Drain);
     let answer = async || side.answer_hook(HookAsk { number: 1, hook: Hook::End, word: Word::Continue }).await;
     assert_eq!(answer().await, Ok(HookAnswer::Waits(Duration::from_secs(3))), "nobody has looked");
     let over = async {
@@ -206,7 +207,7 @@ async fn launched(cloud: &Cloud, state: &str) -> (AwsSide, mpsc::Receiver<Event>
     cloud.always(INSTANCES, instance(state));
     let (events_in, events) = mpsc::channel(8);
     let side = AwsSide::start(&cloud.config(), &prod(), Role::Distribution, events_in).expect("started");
-    side.set_word(BalancerWord::Ready { weight: 100 });
+    side.target_groups.set_word(BalancerWord::Ready { weight: 100 });
     let answer = side.answer_hook(HookAsk { number: 1, hook: Hook::Launch, word: Word::Continue }).await;
     assert_eq!(answer, Ok(HookAnswer::Over));
     (side, events)
@@ -226,7 +227,7 @@ async fn a_drain_does_not_wait_for_a_target_group_that_was_detached() {
     let (side, mut events) = launched(&cloud, "InService").await;
     cloud.until_asked("RegisterTargets").await;
     cloud.always("DescribeAutoScalingGroups", GROUP.replace("<member>arn:a</member>", ""));
-    side.set_word(BalancerWord::Drain);
+    side.target_groups.set_word(BalancerWord::Drain);
     let who = loop {
         if let Event::BalancerPolled { who, word: BalancerWord::Drain } = next(&mut events).await {
             break who;
@@ -256,7 +257,7 @@ async fn target_groups_follow_the_word_and_a_drained_machine_stays_while_newcome
         heard(BalancerWord::Ready { weight: 100 }).await;
     }
 
-    side.set_word(BalancerWord::Drain);
+    side.target_groups.set_word(BalancerWord::Drain);
     cloud.until_asked("DeregisterTargets").await;
     cloud.always(TARGET_HEALTH, target("draining"));
     heard(BalancerWord::Drain).await;
@@ -273,12 +274,12 @@ async fn a_drained_machine_that_its_group_puts_back_into_a_target_group_is_taken
     let cloud = Cloud::start().await;
     let (side, mut events) = launched(&cloud, "InService").await;
     cloud.always(TARGET_HEALTH, target("draining"));
-    side.set_word(BalancerWord::Drain);
+    side.target_groups.set_word(BalancerWord::Drain);
     while !matches!(next(&mut events).await, Event::BalancerPolled { word: BalancerWord::Drain, .. }) {}
     cloud.always(TARGET_HEALTH, target("healthy"));
     cloud.actions();
     // Any news has it look at once; without, it does so every ten seconds.
-    side.set_needed(Some(true));
+    side.target_groups.set_needed(Some(true));
     cloud.until_asked("DeregisterTargets").await;
 }
 

@@ -74,7 +74,7 @@ async fn a_flood_of_garbage_does_not_end_gossip() {
             tokio::task::yield_now().await;
         }
     }
-    nodes[0].gossip.set_load(&load(9)).await.unwrap();
+    nodes[0].gossip.set(OwnReport::Load(load(9))).await.unwrap();
     nodes[1]
         .until("the load of n1 after the flood", PATIENCE, |peers| {
             find(peers, "n1").is_some_and(|peer| peer.alive && peer.load == Some(load(9)))

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mtxfleet_gossip::{Gossip, GossipError, GossipSettings, Refusal};
-use mtxfleet_leader::Peer;
+use mtxfleet_leader::{OwnReport, Peer};
 use mtxfleet_wire::{
     Bitrate, ClusterName, DrainId, DrainReport, Leg, LegId, LoadReport, NodeFacts, NodeId, Phase, Role, ServerHealth,
     StreamName, StreamReport, UnixMillis, WorkerId,

@@ -15,8 +15,8 @@ async fn all_see_all_within_two_seconds_and_a_change_within_one() {
 
     let begun = Instant::now();
     let ((), stall) = with_longest_stall(async {
-        nodes[4].gossip.set_facts(&facts("zone-a")).await.unwrap();
-        nodes[4].gossip.set_load(&load(7)).await.unwrap();
+        nodes[4].gossip.set(OwnReport::Facts(Box::new(facts("zone-a")))).await.unwrap();
+        nodes[4].gossip.set(OwnReport::Load(load(7))).await.unwrap();
         on_all(&mut nodes[..4], async |node| {
             node.until("the change of n5", PATIENCE, |peers| {
                 find(peers, "n5").is_some_and(|peer| peer.load == Some(load(7)) && peer.facts == Some(facts("zone-a")))
@@ -58,7 +58,7 @@ async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
     let mut nodes = fleet(2).await;
     all_see_all(&mut nodes).await;
     let seed = nodes[0].gossip.advertised();
-    nodes[1].gossip.set_facts(&facts("old")).await.unwrap();
+    nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("old")))).await.unwrap();
     let bound = PATIENCE;
     let is_in = |zone: &'static str| {
         move |peers: &[Peer]| {
@@ -71,7 +71,7 @@ async fn a_node_that_comes_back_counts_once_with_its_newest_start() {
     again.gossip.stop().await;
     let settings = GossipSettings { listen: at, advertise: at, ..settings("n2", &[seed]) };
     let mut nodes = [nodes.pop().unwrap(), Node::start(settings).await];
-    nodes[1].gossip.set_facts(&facts("new")).await.unwrap();
+    nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
     nodes[0].until("n2 in the new zone", bound, is_in("new")).await;
     nodes[1].until("n1 only", bound, |peers| peers.len() == 1 && alive(peers) == 1).await;
     // It gossips on, and takes nothing of its own former run's for a stranger's.
@@ -196,7 +196,7 @@ async fn with_a_quarter_of_all_datagrams_lost_all_find_each_other_and_nobody_is_
     }
     all_see_all(&mut nodes).await;
     on_all(&mut nodes, async |node| node.assert_nobody_suspected_for(Duration::from_secs(5), 4).await).await;
-    nodes[0].gossip.set_load(&load(3)).await.unwrap();
+    nodes[0].gossip.set(OwnReport::Load(load(3))).await.unwrap();
     on_all(&mut nodes[1..], async |node| {
         node.until("the load of n1", PATIENCE, |peers| find(peers, "n1").is_some_and(|peer| peer.load.is_some())).await;
     })
@@ -220,7 +220,7 @@ async fn a_node_that_was_held_up_for_two_seconds_suspects_nobody_when_it_goes_on
     let mut here = Node::start(settings("here", &[seed])).await;
     here.until("all others", PATIENCE, |peers| alive(peers) == 3).await;
     // chitchat has settled when its samples outweigh the prior.
-    here.gossip.set_load(&load(1)).await.unwrap();
+    here.gossip.set(OwnReport::Load(load(1))).await.unwrap();
     let _ = timeout(Duration::from_secs(1), here.until("nothing", Duration::from_secs(9), |_| false)).await;
     // Blocks the runtime, as SIGSTOP or a starved machine would.
     assert!(from_there.recv_timeout(Duration::from_secs(2)).is_err());
@@ -261,6 +261,6 @@ async fn two_agents_of_one_id_are_told_and_the_first_is_heard_again_when_the_sec
     drop(twin);
     let sees_it =
         |peers: &[Peer]| find(peers, "n3").is_some_and(|peer| peer.alive && peer.facts == Some(facts("first")));
-    nodes[2].gossip.set_facts(&facts("first")).await.unwrap();
+    nodes[2].gossip.set(OwnReport::Facts(Box::new(facts("first")))).await.unwrap();
     on_all(&mut nodes[..2], async |node| node.until("n3 again", PATIENCE, sees_it).await).await;
 }

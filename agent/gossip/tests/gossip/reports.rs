@@ -48,18 +48,18 @@ async fn a_drain_appears_and_disappears() {
         pushed: vec![],
     };
     let bound = PATIENCE;
-    nodes[0].gossip.set_drain(None).await.unwrap();
-    nodes[0].gossip.set_drain(Some(&drain)).await.unwrap();
+    nodes[0].gossip.set(OwnReport::Drain(None)).await.unwrap();
+    nodes[0].gossip.set(OwnReport::Drain(Some(drain.clone()))).await.unwrap();
     nodes[1].until("the drain", bound, |peers| find(peers, "n1").is_some_and(|peer| peer.drain.is_some())).await;
-    nodes[0].gossip.set_drain(None).await.unwrap();
+    nodes[0].gossip.set(OwnReport::Drain(None)).await.unwrap();
     nodes[1].until("no drain", bound, |peers| find(peers, "n1").is_some_and(|peer| peer.drain.is_none())).await;
 }
 
 #[tokio::test]
 async fn a_report_too_long_is_an_error_and_the_last_one_stays() {
     let mut nodes = fleet(2).await;
-    nodes[0].gossip.set_facts(&facts("zone-a")).await.unwrap();
-    let error = nodes[0].gossip.set_facts(&facts(&"z".repeat(100_000))).await.unwrap_err();
+    nodes[0].gossip.set(OwnReport::Facts(Box::new(facts("zone-a")))).await.unwrap();
+    let error = nodes[0].gossip.set(OwnReport::Facts(Box::new(facts(&"z".repeat(100_000))))).await.unwrap_err();
     assert!(matches!(error, GossipError::TooLong { key: "facts", bytes: 100_000.. }), "{error}");
     assert_eq!(nodes[0].gossip.figures().oversize_values, 1);
     nodes[1]

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{Control, ControlOrder, Liveness, Mono, NodeId, Renewal, RenewalOrder, RenewalStep, Role};
 use serde::{Deserialize, Serialize};
@@ -173,7 +174,7 @@ impl Controls {
         if std::mem::take(&mut self.changed) {
             let saved = self.saved();
             out.push(Effect::PersistControls(saved.clone()));
-            out.push(Effect::PublishControls(saved.controls));
+            out.push(Effect::Publish(OwnReport::Controls(saved.controls)));
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use mtxfleet_leader::Fleet;
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::election::{Election, Neighbour};
 use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport};
 
@@ -46,13 +47,13 @@ impl Leadership {
         let report = self.election.report(now);
         if self.said.as_ref() != Some(&report) {
             self.said = Some(report.clone());
-            out.push(Effect::PublishTerms(report));
+            out.push(Effect::Publish(OwnReport::Terms(report)));
         }
     }
 
     /// The agent is about to stop: it gives back what another can take up at once.
     pub fn stop(&mut self, now: Mono, out: &mut Outbox) {
         out.extend(self.election.stop(now).into_iter().map(Effect::Lease));
-        out.push(Effect::PublishTerms(self.election.report(now)));
+        out.push(Effect::Publish(OwnReport::Terms(self.election.report(now))));
     }
 }

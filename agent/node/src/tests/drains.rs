@@ -160,7 +160,10 @@ fn a_report_while_others_are_awaited_changes_what_is_written_and_gossiped_of_the
     let (worker, leg) = (WorkerId::new("w-a").expect("valid"), LegId::new("a").expect("valid"));
     let report = WorkerReport::Acknowledged { drain, worker, leg, counters: None };
     let effects = world.after(10).apply(Event::WorkerReport { report, via: Via::Http });
-    assert!(matches!(effects[..], [Effect::Persist(Some(_)), Effect::PublishDrain(Some(_))]), "{effects:?}");
+    assert!(
+        matches!(effects[..], [Effect::Persist(Some(_)), Effect::Publish(OwnReport::Drain(Some(_)))]),
+        "{effects:?}"
+    );
 }
 
 #[test]

@@ -113,7 +113,9 @@ impl Fleet {
 
     /// The plans published since the last look.
     fn plans(&mut self) -> Vec<Plan> {
-        let plan = |effect: &Effect| if let Effect::PublishPlan(plan) = effect { Some((**plan).clone()) } else { None };
+        let plan = |effect: &Effect| {
+            if let Effect::Publish(OwnReport::Plan(plan)) = effect { Some((**plan).clone()) } else { None }
+        };
         let plans = self.seen.iter().filter_map(plan).collect();
         self.seen.clear();
         plans

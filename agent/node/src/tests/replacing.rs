@@ -120,7 +120,9 @@ impl Played {
                     let answer = if is_over { FencedAnswer::Superseded { epoch: 99 } } else { FencedAnswer::Written };
                     self.event(Event::FencedWritten { number: writes.number, answer });
                 }
-                Effect::PublishPlan(plan) => self.drained = plan.drains.keys().map(ToString::to_string).collect(),
+                Effect::Publish(OwnReport::Plan(plan)) => {
+                    self.drained = plan.drains.keys().map(ToString::to_string).collect()
+                }
                 Effect::Cloud(ask) if self.lists_half && ask.call == CloudCall::Describe => {
                     let answer = Err(CloudError::Incomplete("2 instance(s)".into()));
                     self.event(Event::CloudAnswered { number: ask.number, answer });

@@ -1,5 +1,6 @@
 //! The parts that face people and their programs: logins, the archive, the HTTP API, webhooks, systemd.
 
+use std::convert::identity;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
@@ -9,31 +10,18 @@ use mtxfleet_wire::Role;
 use tokio::sync::mpsc;
 
 use super::configuration::Configuration;
-use super::fleet::Fleet;
-use super::server::Server;
 use super::wiring::Wiring;
 use crate::command::logins::{self, Logins};
 use crate::edge::archive::Archive;
 use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::forwarder::Forwarder;
-use crate::edge::http::{EventFeed, HttpRequest, HttpServer, HttpSettings, PlaybackSettings};
+use crate::edge::http::{EventFeed, HttpServer, HttpSettings, PlaybackSettings};
 use crate::edge::registry::RegistryHandle;
 use crate::edge::systemd::Systemd;
 use crate::edge::webhook::Webhooks;
 use crate::edge::{backfill, cloud, frames_lost, strangers};
+use crate::event_loop::edges::{Api, Fleet, Server};
 use crate::node::event::Event;
-use crate::node::health::availability::Record;
-
-pub(super) struct Api {
-    pub server: HttpServer,
-    pub requests: mpsc::Receiver<HttpRequest>,
-    pub feed: EventFeed,
-    pub webhooks: Webhooks,
-    pub uploads: Option<mpsc::Receiver<Event>>,
-    pub recordings_fetched: Arc<AtomicU32>,
-    pub forwarder: Forwarder,
-    pub learned: mpsc::Receiver<Record>,
-}
 
 impl Api {
     pub(super) async fn start(
@@ -42,7 +30,7 @@ impl Api {
         fleet: &Fleet,
         Server { mediamtx, .. }: &Server,
         availability: &AvailabilityFile,
-    ) -> anyhow::Result<(Self, Logins)> {
+    ) -> anyhow::Result<(Self, HttpServer, Logins)> {
         let config = Arc::clone(&wiring.config);
         let (node, cluster, snapshots) = (&config.node, &config.cluster, wiring.snapshot.subscribe());
         if let Some(systemd) = Systemd::of_environment() {
@@ -71,15 +59,10 @@ impl Api {
         let signer =
             || cloud::role_of_machine(config.cloud.as_ref().map(|cloud| &cloud.driver), &cluster.name, node.role);
         let archive = config.archive.as_ref().map(|archive| Archive::new(archive, signer()?)).transpose()?;
-        let uploads = archive.as_ref().zip(folder.clone()).map(|(archive, folder)| {
-            archive.follow(
-                folder,
-                Arc::clone(mediamtx),
-                config.mediamtx.min_disk_free,
-                wiring.clock,
-                wiring.pace.subscribe(),
-            )
-        });
+        if let Some((archive, folder)) = archive.as_ref().zip(folder.clone()) {
+            let (free, pace) = (config.mediamtx.min_disk_free, wiring.pace.subscribe());
+            wiring.hear(archive.follow(folder, Arc::clone(mediamtx), free, wiring.clock, pace), identity);
+        }
 
         let (agent_login, recordings_fetched) = (logins::agent_login(&config), Arc::<AtomicU32>::default());
         let settings = HttpSettings {
@@ -115,10 +98,10 @@ impl Api {
         let hooks = webhooks.clone();
         wiring.apply(move |config| hooks.follow(&config.webhooks));
 
-        let (client, (learned_in, learned)) = (agent_login.client().build()?, mpsc::channel(1));
-        tokio::spawn(backfill::from_others(client.clone(), snapshots.clone(), learned_in));
+        let client = agent_login.client().build()?;
+        tokio::spawn(backfill::from_others(client.clone(), snapshots.clone(), wiring.tell(1, Event::Learned)));
         tokio::spawn(backfill::last_day(client.clone(), snapshots, server.days.clone()));
         let forwarder = Forwarder { client, agent_login };
-        Ok((Self { server, requests, feed, webhooks, uploads, recordings_fetched, forwarder, learned }, logins))
+        Ok((Self { requests, feed, webhooks, recordings_fetched, forwarder }, server, logins))
     }
 }

@@ -1,13 +1,12 @@
 //! The parts that change the configuration while the agent runs: the fleet's settings, and reloads.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use mtxfleet_versions::History;
 use mtxfleet_wire::{SettingsReport, Terms};
 use tokio::sync::{mpsc, watch};
 
-use super::api::Api;
-use super::fleet::Fleet;
 use super::settings::node_settings;
 use super::wiring::Wiring;
 use crate::command::logins::Logins;
@@ -20,7 +19,7 @@ use crate::edge::mediamtx::MediaMtx;
 use crate::edge::settings::disk::{self, Saved};
 use crate::edge::settings::{self, Check, Keeper};
 use crate::edge::state_file::StateFile;
-use crate::node::event::Event;
+use crate::event_loop::edges::{Api, Fleet};
 use crate::node::sizing::controls::SavedControls;
 
 pub(super) struct Configuration {
@@ -62,15 +61,15 @@ impl Configuration {
         }
     }
 
-    /// Once every part has said what it follows. Gives what [`Reloading::run`] takes, and what the node is told.
+    /// Once every part has said what it follows. Gives what [`Reloading::run`] takes.
     pub(super) fn start(
         self,
         wiring: &mut Wiring,
         fleet: &Fleet,
         api: &Api,
         logins: Logins,
-    ) -> (Reloading, mpsc::Receiver<ReloadOrder>, mpsc::Receiver<Event>) {
-        let (config, facts, (node, events)) = (Arc::clone(&wiring.config), fleet.facts.clone(), mpsc::channel(1));
+    ) -> (Reloading, mpsc::Receiver<ReloadOrder>) {
+        let (config, facts, node) = (Arc::clone(&wiring.config), fleet.facts.clone(), wiring.tell(1, identity));
         let refused = watch::Sender::new(told(&config.node.id, &config.own.differing, &[]));
         wiring.find_in(refused.subscribe());
         wiring.finders.push(settings::finder(self.history.subscribe()));
@@ -104,7 +103,7 @@ impl Configuration {
             }),
             node,
         };
-        (reloading, self.reloads, events)
+        (reloading, self.reloads)
     }
 }
 

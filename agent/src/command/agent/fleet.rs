@@ -1,8 +1,10 @@
 //! The parts that face the rest of the fleet: gossip, Redis, the cloud, the resolver, load balancers.
 
+use std::convert::identity;
 use std::sync::Arc;
 
-use mtxfleet_wire::{NodeFacts, Role, SettingsReport};
+use mtxfleet_leader::OwnReport;
+use mtxfleet_wire::{Role, SettingsReport};
 use tokio::sync::mpsc;
 
 use super::settings::facts;
@@ -10,30 +12,13 @@ use super::wiring::Wiring;
 use crate::config::InventorySource;
 use crate::edge::cloud::CloudHandle;
 use crate::edge::diagnostics::{self, Diagnostics};
-use crate::edge::gossip::Gossip;
-use crate::edge::load_balancer::{AgentCheck, AgentCheckSettings, Poll};
+use crate::edge::load_balancer::{AgentCheck, AgentCheckSettings};
 use crate::edge::names::{self, Names};
-use crate::edge::registry::{RegistryEvent, RegistryHandle};
-use crate::edge::resolver::Resolver;
 use crate::edge::{collectors, state_file};
-use crate::node::event::{Event, Peer};
-
-pub(super) struct Fleet {
-    pub facts: NodeFacts,
-    pub gossip: Gossip,
-    pub peers: mpsc::Receiver<Vec<Peer>>,
-    pub registry: Option<RegistryHandle>,
-    pub registry_events: Option<mpsc::Receiver<RegistryEvent>>,
-    pub cloud: Option<CloudHandle>,
-    pub cloud_answers: Option<mpsc::Receiver<Event>>,
-    pub resolver: Option<Arc<Resolver>>,
-    pub agent_check: Arc<AgentCheck>,
-    pub polls: mpsc::Receiver<Poll>,
-    pub names: Names,
-}
+use crate::event_loop::edges::Fleet;
 
 impl Fleet {
-    pub(super) async fn start(wiring: &mut Wiring, settings: &SettingsReport) -> anyhow::Result<Self> {
+    pub(super) async fn start(wiring: &mut Wiring, settings: SettingsReport) -> anyhow::Result<Self> {
         let config = Arc::clone(&wiring.config);
         let (node, cluster) = (&config.node, &config.cluster);
         let generation = state_file::next_generation(&wiring.state, wiring.started);
@@ -41,8 +26,8 @@ impl Fleet {
             config.gossip.start(cluster.name.clone(), node.id.clone(), cluster.keys(), generation).await?;
         let facts = facts(&config, &wiring.path, gossip.advertised(), wiring.started);
         // Whoever hears the facts knows that, too.
-        gossip.set_settings(settings).await?;
-        gossip.set_facts(&facts).await?;
+        gossip.set(OwnReport::Settings(settings)).await?;
+        gossip.set(OwnReport::Facts(Box::new(facts.clone()))).await?;
 
         let has_cameras = config.cameras.as_ref().is_some_and(|cameras| cameras.inventory == InventorySource::Redis);
         let (registry, registry_events) = config.registry.start(&cluster.name, has_cameras)?.unzip();
@@ -51,11 +36,13 @@ impl Fleet {
             wiring.finders.push(registry.stats().finder(node.id.clone()));
         }
 
-        let cloud =
-            config.cloud.as_ref().map(|cloud| CloudHandle::new(&cloud.driver, &cluster.name, node.role, wiring.clock));
-        let (cloud, cloud_answers) = cloud.transpose()?.unzip();
-        if let Some(cloud) = &cloud {
-            wiring.metrics.register_collector(cloud.stats().collector());
+        let (mut cloud, mut balancers) = (None, Vec::new());
+        if let Some(settings) = &config.cloud {
+            let (started, answers) = CloudHandle::new(&settings.driver, &cluster.name, node.role, wiring.clock)?;
+            wiring.metrics.register_collector(started.stats().collector());
+            wiring.hear(answers, identity);
+            balancers.extend(started.load_balancer());
+            cloud = Some(started);
         }
 
         let mut resolver = None;
@@ -76,19 +63,8 @@ impl Fleet {
         let names =
             Names::follow(wanted, gossip.advertised().ip(), names::system_resolver).with_pages(agent_check.shown());
         wiring.metrics.register_collector(names.collector());
-        Ok(Self {
-            facts,
-            gossip,
-            peers,
-            registry,
-            registry_events,
-            cloud,
-            cloud_answers,
-            resolver,
-            agent_check,
-            polls,
-            names,
-        })
+        balancers.push(agent_check);
+        Ok(Self { facts, gossip, peers, registry, registry_events, cloud, resolver, balancers, polls, names })
     }
 
     /// Last of all: it takes every part's finder.

@@ -1,32 +1,21 @@
 //! The parts that face this node's MediaMTX: looks at it, its file, the cameras that it pulls.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use mtxfleet_wire::Role;
-use tokio::sync::mpsc;
 
 use super::settings::certificate_files;
 use super::wiring::Wiring;
 use crate::command::tokens;
-use crate::config::{CameraFields, InventorySource};
-use crate::edge::mediamtx::{MediaMtx, PathsByFile, Pulls, RemovedPaths, Warmer, look_at_server};
+use crate::config::InventorySource;
+use crate::edge::mediamtx::{PathsByFile, Pulls, RemovedPaths, look_at_server};
 use crate::edge::server_file::Keeper;
+use crate::edge::system::MachineSampler;
 use crate::edge::{certificates, inventory};
-use crate::node::cameras::InventoryNews;
+use crate::event_loop::edges::Server;
 use crate::node::effect::PullOrders;
 use crate::node::event::Event;
-use crate::node::server::sample::{ServerProblem, ServerSample};
-
-pub(super) struct Server {
-    pub mediamtx: Arc<MediaMtx>,
-    pub looks: mpsc::Receiver<Result<ServerSample, ServerProblem>>,
-    pub warmer: Warmer,
-    pub removed_paths: RemovedPaths,
-    pub pulls: Option<Pulls>,
-    pub pull_events: Option<mpsc::Receiver<Event>>,
-    pub inventory: Option<mpsc::Receiver<InventoryNews>>,
-    pub inventory_in_registry: inventory::Reading<CameraFields>,
-}
 
 impl Server {
     pub(super) fn start(wiring: &mut Wiring) -> anyhow::Result<Self> {
@@ -40,6 +29,7 @@ impl Server {
         let pulls_here = config.node.role == Role::Ingestion;
         let by_file = rendered.file.clone().map(|file| PathsByFile::new(file, rendered.program.clone()));
         let (pulls, pull_events) = pulls_here.then(|| Pulls::start(Arc::clone(&mediamtx), by_file)).unzip();
+        pull_events.into_iter().for_each(|events| wiring.hear(events, identity));
         if config.cameras.is_none() {
             pulls.iter().for_each(|pulls| pulls.order(PullOrders::default()));
         }
@@ -50,8 +40,9 @@ impl Server {
                 pulls_here.then(|| inventory::of_settings(wiring.fleets.subscribe(), key))
             }
         };
+        inventory.into_iter().for_each(|news| wiring.hear(news, Event::Inventory));
         let passwords = config.cameras.as_ref().map(|cameras| cameras.password_dir.clone());
-        let inventory_in_registry = inventory::Reading::of_registry(passwords.unwrap_or_default(), key);
+        let inventory = inventory::Reading::of_registry(passwords.unwrap_or_default(), key);
 
         // Its certificate is there before a file names it.
         let path = wiring.path.clone();
@@ -63,16 +54,13 @@ impl Server {
         }
         wiring.find_in(certificates::watch(config.node.id.clone(), certificate_files(&config)));
 
-        let (sizes, (looks_in, looks)) = (wiring.watch(|config| config.orchestrator.enabled), mpsc::channel(1));
+        let (sizes, looks) = (wiring.watch(|config| config.orchestrator.enabled), wiring.tell(1, Event::Server));
         let (every, glances) = (config.mediamtx.sample_every, move || pulls_here || *sizes.borrow());
-        tokio::spawn(look_at_server(
-            Arc::clone(&mediamtx),
-            wiring.clock,
-            every,
-            glances,
-            wiring.pace.subscribe(),
-            looks_in,
-        ));
-        Ok(Self { mediamtx, looks, warmer, removed_paths, pulls, pull_events, inventory, inventory_in_registry })
+        let pace = wiring.pace.subscribe();
+        tokio::spawn(look_at_server(Arc::clone(&mediamtx), wiring.clock, every, glances, pace, looks));
+
+        let machine = MachineSampler::new(config.mediamtx.recording_dir.clone());
+        let (restart_command, checked) = (config.mediamtx.restart_command.clone(), wiring.tell(8, Event::Checked));
+        Ok(Self { mediamtx, warmer, removed_paths, pulls, inventory, machine, restart_command, checked })
     }
 }

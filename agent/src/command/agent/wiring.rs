@@ -1,12 +1,13 @@
-//! What every part of an agent is started with, and where it enters what it counts, finds wrong, and follows.
+//! What every part of an agent is started with, and where it enters what it tells the node, counts, finds wrong, and follows.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::{StreamExt as _, stream};
 use mtxfleet_wire::{Finding, UnixMillis, with_causes};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::command::reloading::Follower;
 use crate::config::Config;
@@ -15,7 +16,9 @@ use crate::edge::http::{Metrics, Snapshot};
 use crate::edge::last_error::Finder;
 use crate::edge::state_dir::{StateDir, Writer};
 use crate::edge::state_file::StateFile;
+use crate::event_loop::edges::Events;
 use crate::node::effect::Pace;
+use crate::node::event::Event;
 
 pub(super) struct Wiring {
     /// As it was at the start.
@@ -29,6 +32,7 @@ pub(super) struct Wiring {
     pub pace: watch::Sender<Pace>,
     /// The fleet's settings; `None`: not known.
     pub fleets: watch::Sender<Option<Arc<str>>>,
+    pub events: Events,
     /// For the verdict.
     pub finders: Vec<Finder>,
     /// Told of another configuration, in this order.
@@ -50,6 +54,7 @@ impl Wiring {
             snapshot: watch::Sender::new(Arc::new(starting)),
             pace: watch::Sender::new(Pace::Calm),
             fleets: watch::Sender::new(None),
+            events: Events::new(),
             finders: Vec::new(),
             followers: Vec::new(),
         })
@@ -66,6 +71,18 @@ impl Wiring {
             None
         });
         Ok((file, held))
+    }
+
+    /// The node hears what comes there.
+    pub(super) fn hear<T: Send + 'static>(&mut self, mut news: mpsc::Receiver<T>, event: fn(T) -> Event) {
+        self.events.push(stream::poll_fn(move |context| news.poll_recv(context)).map(event).boxed());
+    }
+
+    /// The same, of what is sent here; so many wait.
+    pub(super) fn tell<T: Send + 'static>(&mut self, waiting: usize, event: fn(T) -> Event) -> mpsc::Sender<T> {
+        let (tell, news) = mpsc::channel(waiting);
+        self.hear(news, event);
+        tell
     }
 
     /// With each later configuration.

@@ -36,7 +36,11 @@ const LIMITS: [(&str, &str, &[&str]); 27] = [
         include_str!("../../../wire/src/event.rs"),
         &["pub const MOST_NAMED: usize = 100;"],
     ),
-    ("legs in an event | 400 |", include_str!("../../../http/src/feed/frame.rs"), &["const LEGS_AT_ONCE: usize = 400;"]),
+    (
+        "legs in an event | 400 |",
+        include_str!("../../../http/src/feed/frame.rs"),
+        &["const LEGS_AT_ONCE: usize = 400;"],
+    ),
     ("is behind | 256 |", include_str!("../../../http/src/feed.rs"), &["const BEHIND_AT_MOST: usize = 256;"]),
     (
         "recordings played at a time | 128 |",

@@ -1,6 +1,7 @@
 //! Cameras that go from one node to another while both serve.
 
 use super::*;
+use mtxfleet_leader::OwnReport;
 
 #[test]
 fn a_camera_moves_only_once_its_next_owner_delivers_it_and_is_claimed_by_one_at_a_time() {
@@ -138,7 +139,7 @@ fn a_drain_that_begins_while_cameras_change_hands_takes_their_place() {
     site.apply(Event::DrainOrdered { ticket: Ticket(1), order: DrainOrder { force: true, ..DrainOrder::default() } });
     site.pass(1);
     assert!(site.world.node.cameras.camera_move.is_none());
-    assert!(site.effects.contains(&Effect::PublishMoves(None)));
+    assert!(site.effects.contains(&Effect::Publish(OwnReport::Moves(None))));
     assert!(!site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(_))), "it stays brisk");
 }
 

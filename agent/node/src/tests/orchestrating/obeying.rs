@@ -79,7 +79,9 @@ fn a_node_that_drains_by_a_plan_passes_it_on_until_it_is_back() {
     let mut fleet = obedient();
     let passed_on = |fleet: &mut Fleet| -> Vec<Option<PlanId>> {
         let effects = std::mem::take(&mut fleet.seen).into_iter();
-        let id = |effect| if let Effect::PassPlanOn(plan) = effect { Some(plan.map(|plan| plan.id)) } else { None };
+        let id = |effect| {
+            if let Effect::Publish(OwnReport::Obeyed(plan)) = effect { Some(plan.map(|plan| plan.id)) } else { None }
+        };
         effects.filter_map(id).collect()
     };
     fleet.hear(plan(3, 1, &["me"]));
@@ -151,7 +153,10 @@ fn an_operator_who_puts_a_node_back_is_not_overruled_by_the_plan() {
 fn a_protected_node_declines_and_says_so() {
     let mut fleet = obedient();
     fleet.apply(Event::ProtectOrdered { protected: true });
-    assert!(fleet.seen.iter().any(|effect| matches!(effect, Effect::PublishLoad(load) if load.protected)), "at once");
+    assert!(
+        fleet.seen.iter().any(|effect| matches!(effect, Effect::Publish(OwnReport::Load(load)) if load.protected)),
+        "at once"
+    );
     fleet.hear(plan(3, 1, &["me"]));
     assert_eq!((fleet.asked(), fleet.state()), (vec![], NodeState::Active));
     let load = fleet.world.node.load(fleet.world.now);
@@ -202,7 +207,7 @@ fn the_newest_order_to_pause_wins_wherever_it_comes_from_and_is_kept_and_passed_
     let mut fleet = Fleet::with(NodeSettings { controls: saved, ..settings(Role::Distribution) }, others);
     let paused = |fleet: &Fleet| fleet.world.node.sizing.controls.paused(Role::Distribution).is_some();
     assert!(paused(&fleet) && fleet.world.node.sizing.controls.is_protected(), "it was on disk");
-    assert!(fleet.seen.contains(&Effect::PublishControls(vec![control(4, "b", true)])));
+    assert!(fleet.seen.contains(&Effect::Publish(OwnReport::Controls(vec![control(4, "b", true)]))));
     fleet.others[0].controls = [control(3, "c", false)].into();
     fleet.pass(1);
     assert!(paused(&fleet), "an older order");
@@ -225,7 +230,7 @@ fn the_report_of_decisions_is_short_whatever_was_decided() {
         fleet.pass(1);
     }
     let longest = fleet.seen.iter().filter_map(|effect| match effect {
-        Effect::PublishDecisions(report) => {
+        Effect::Publish(OwnReport::Decisions(report)) => {
             Some((report.decisions.len(), serde_json::to_string(report).expect("JSON").len()))
         }
         _ => None,

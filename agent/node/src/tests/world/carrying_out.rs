@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_wire::{EventKind, NodeId, StreamName};
 
 use super::redis::AdmissionAsk;
@@ -25,19 +26,19 @@ impl World {
 
     fn carry_out_one(&mut self, node: &NodeId, effect: Effect) {
         match effect {
-            Effect::PublishFacts(facts) => self.say(node, |peer| peer.facts = Some(*facts)),
-            Effect::PublishLoad(load) => self.say_load(node, load),
-            Effect::PublishStreams(streams) => self.say(node, |peer| peer.streams = streams),
-            Effect::PublishDrain(drain) => self.say(node, |peer| peer.drain = drain),
-            Effect::PublishMoves(moves) => self.say(node, |peer| peer.moves = moves),
-            Effect::PublishPlan(plan) => self.say(node, |peer| peer.plan = Some((*plan).into())),
-            Effect::PassPlanOn(plan) => self.say(node, |peer| peer.plan = plan),
-            Effect::PublishDecisions(report) => {
+            Effect::Publish(OwnReport::Facts(facts)) => self.say(node, |peer| peer.facts = Some(*facts)),
+            Effect::Publish(OwnReport::Load(load)) => self.say_load(node, load),
+            Effect::Publish(OwnReport::Streams(streams)) => self.say(node, |peer| peer.streams = streams),
+            Effect::Publish(OwnReport::Drain(drain)) => self.say(node, |peer| peer.drain = drain),
+            Effect::Publish(OwnReport::Moves(moves)) => self.say(node, |peer| peer.moves = moves),
+            Effect::Publish(OwnReport::Plan(plan)) => self.say(node, |peer| peer.plan = Some((*plan).into())),
+            Effect::Publish(OwnReport::Obeyed(plan)) => self.say(node, |peer| peer.plan = plan),
+            Effect::Publish(OwnReport::Decisions(report)) => {
                 self.say_figures(node, |peer| peer.decisions = Some((*report).into()));
             }
-            Effect::PublishControls(controls) => self.say(node, |peer| peer.controls = controls.into()),
-            Effect::PublishTerms(terms) => self.say(node, |peer| peer.terms = Some(terms)),
-            Effect::PublishCameras(cameras) => self.say(node, |peer| peer.cameras = Some(cameras)),
+            Effect::Publish(OwnReport::Controls(controls)) => self.say(node, |peer| peer.controls = controls.into()),
+            Effect::Publish(OwnReport::Terms(terms)) => self.say(node, |peer| peer.terms = Some(terms)),
+            Effect::Publish(OwnReport::Cameras(cameras)) => self.say(node, |peer| peer.cameras = Some(cameras)),
             Effect::Project(projection) => self.redis.project(&projection),
             Effect::Announce(event) => {
                 if let EventKind::CamerasHandedOver { record: Some(record), .. } = &event.what {
@@ -60,7 +61,7 @@ impl World {
             }
             Effect::BalancerWord(word) => self.in_agent(node, |agent| agent.word = Some(word)),
             // Its balancers are of no zone, and its fleet's settings never change.
-            Effect::ServedZones(_) | Effect::PublishSettings(_) => {}
+            Effect::ServedZones(_) | Effect::Publish(OwnReport::Settings(_)) => {}
             Effect::Owners(owners) => {
                 let owners = owners.into_iter().map(|(stream, owner)| (stream, owner.node)).collect();
                 self.in_agent(node, |agent| agent.owners = owners);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::cloud::CloudCall;
 use mtxfleet_leader::election::LeaseAsk;
 use mtxfleet_leader::plan::Plan;
@@ -37,20 +38,26 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
     use Words::{Line, Often};
     let line = |text: &str| Line(text.to_owned());
     match effect {
-        Effect::PublishFacts(facts) => ("PublishFacts", news(format!("{:?}", facts.tls))),
-        Effect::PublishLoad(report) => ("PublishLoad", load(report)),
-        Effect::PublishStreams(reports) => ("PublishStreams", Words::Streams(streams(reports))),
-        Effect::PublishDrain(report) => ("PublishDrain", news(report.as_ref().map_or("none".to_owned(), drain))),
-        Effect::PublishMoves(report) => ("PublishMoves", news(report.as_ref().map_or("none".to_owned(), drain))),
-        Effect::PublishPlan(wanted) => ("PublishPlan", Line(plan(wanted))),
-        Effect::PassPlanOn(wanted) => ("PassPlanOn", Line(wanted.as_deref().map_or("none".to_owned(), plan))),
-        Effect::PublishDecisions(report) => ("PublishDecisions", decisions(report)),
+        Effect::Publish(OwnReport::Facts(facts)) => ("PublishFacts", news(format!("{:?}", facts.tls))),
+        Effect::Publish(OwnReport::Load(report)) => ("PublishLoad", load(report)),
+        Effect::Publish(OwnReport::Streams(reports)) => ("PublishStreams", Words::Streams(streams(reports))),
+        Effect::Publish(OwnReport::Drain(report)) => {
+            ("PublishDrain", news(report.as_ref().map_or("none".to_owned(), drain)))
+        }
+        Effect::Publish(OwnReport::Moves(report)) => {
+            ("PublishMoves", news(report.as_ref().map_or("none".to_owned(), drain)))
+        }
+        Effect::Publish(OwnReport::Plan(wanted)) => ("PublishPlan", Line(plan(wanted))),
+        Effect::Publish(OwnReport::Obeyed(wanted)) => {
+            ("PassPlanOn", Line(wanted.as_deref().map_or("none".to_owned(), plan)))
+        }
+        Effect::Publish(OwnReport::Decisions(report)) => ("PublishDecisions", decisions(report)),
         Effect::PersistControls(saved) => {
             let protected = if saved.protected { ", protected" } else { "" };
             ("PersistControls", Line(controls(&saved.controls) + protected))
         }
-        Effect::PublishControls(said) => ("PublishControls", Line(controls(said))),
-        Effect::PublishSettings(_) => ("PublishSettings", Often),
+        Effect::Publish(OwnReport::Controls(said)) => ("PublishControls", Line(controls(said))),
+        Effect::Publish(OwnReport::Settings(_)) => ("PublishSettings", Often),
         Effect::Project(projection) => ("Project", news(project(projection))),
         Effect::Announce(said) => ("Announce", Line(event(said))),
         Effect::Echo(said) => ("Echo", Line(event(said))),
@@ -79,7 +86,7 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
         },
         Effect::AnswerHook(ask) => ("AnswerHook", Line(format!("{:?}: {:?}", ask.hook, ask.word).to_lowercase())),
         Effect::SaveTerms(saved) => ("SaveTerms", Line(terms(saved))),
-        Effect::PublishTerms(report) => ("PublishTerms", Line(terms_report(report))),
+        Effect::Publish(OwnReport::Terms(report)) => ("PublishTerms", Line(terms_report(report))),
         Effect::BalancerWord(word) => ("BalancerWord", Line(balancer_word(*word))),
         Effect::ServedZones(zones) => ("ServedZones", Line(list(&zones.iter().collect::<Vec<_>>()))),
         Effect::Owners(owners) => {
@@ -94,7 +101,7 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
         Effect::Pull(orders) => ("Pull", Line(pulls(orders))),
         Effect::CheckPulls => ("CheckPulls", line("")),
         Effect::AskCamera { camera, .. } => ("AskCamera", line(&camera.name.to_string())),
-        Effect::PublishCameras(report) => ("PublishCameras", Line(cameras(report))),
+        Effect::Publish(OwnReport::Cameras(report)) => ("PublishCameras", Line(cameras(report))),
         Effect::Disconnect { protocol, session, .. } => ("Disconnect", Line(format!("{protocol} {session}"))),
         Effect::Check(check) if check.silent.is_empty() => ("Check", Often),
         Effect::Check(check) => {
