@@ -24,7 +24,7 @@ async fn reports(lab: &Lab) -> Result<Vec<SettingsReport>> {
 async fn wait_alike(lab: &Lab) -> Result<SettingsId> {
     wait_for("all nodes to have the same settings", PATIENCE, async || {
         let said = reports(lab).await?;
-        ensure!(said.iter().all(|report| *report == said[0] && !report.refused), "{said:?}");
+        ensure!(said.iter().all(|report| *report == said[0] && !report.refused && !report.unwritten), "{said:?}");
         said[0].version.clone().context("there are none")
     })
     .await
@@ -69,13 +69,16 @@ async fn a_user_of_one_node_is_one_of_all_and_changes_made_at_once_end_alike_eve
     let said = run(&["user", "add", "gate", "--publish", "gate*"], &third).await;
     assert!(said.contains("In force on 3 node(s)") && said.contains("The fleet is open"), "{said}");
     let login = said.split_once("rtsp://").and_then(|(_, url)| url.split_once('@')).expect("a URL").0.to_owned();
+    let in_the_way = lab.folder().join(lab.nodes[1].id.as_str()).join("mediamtx.yml.new");
+    std::fs::create_dir(&in_the_way).expect("made");
+    let said = run(&["user", "add", "yard", "--publish", "yard*"], &third).await;
+    assert!(said.contains(&format!("Not in force yet on {} (its mediamtx.yml", lab.nodes[1].id)), "{said}");
+    std::fs::remove_dir(in_the_way).expect("there");
     let said = run(&["close", "--yes"], &second).await;
     assert!(said.contains("cam1") && said.contains("In force on 3 node(s)"), "{said}");
     wait_alike(&lab).await.expect("soon");
     has_camera(&lab, "cam1").await.expect("who is connected stays");
-    let stranger =
-        async || Publisher::start(lab.nodes[1].server.at.rtsp, "gate2", &[VIDEO]).await.err().ok_or("let in");
-    wait_for("a camera without a login to be refused", PATIENCE, stranger).await.expect("it is closed");
+    assert!(Publisher::start(lab.nodes[1].server.at.rtsp, "gate2", &[VIDEO]).await.is_err(), "it is closed");
     let to = format!("{login}@{}", lab.nodes[1].server.at.rtsp);
     let _gate = Camera::start("gate1", CameraKind::H264, &to, &lab.logs()).expect("it starts");
     wait_for("the camera with a login", PATIENCE, async || has_camera(&lab, "gate1").await).await.expect("it may");

@@ -131,6 +131,17 @@ fn a_node_that_was_started_again_says_nothing_before_it_knows_how_its_server_is(
 }
 
 #[test]
+fn a_node_that_joins_asks_for_nobody_before_its_server_knows_the_users() {
+    let (mut world, _) = World::new(Role::Ingestion);
+    let settings = |waits| Event::Settings(mtxfleet_wire::SettingsReport { waits, ..Default::default() });
+    world.apply(settings(true));
+    assert_eq!(word(&world.look(&[])), None, "its camera stays");
+    let empty = Event::Server(Ok(ServerSample { at: world.now.mono, ..ServerSample::default() }));
+    assert_eq!(word(&world.apply(empty)), Some(BalancerWord::Down));
+    assert_eq!(word(&world.apply(settings(false))), Some(UP));
+}
+
+#[test]
 fn a_server_that_is_away_is_a_state_and_its_figures_are_unknown_not_zero() {
     let mut world = World::serving(Role::Distribution);
     world.after(1_000).look(&[worker_session("a")]);

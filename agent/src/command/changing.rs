@@ -77,6 +77,7 @@ fn lacking(fleet: &FleetView, version: &SettingsId) -> (Vec<(String, &'static st
             None => "its agent is of an older release",
             Some(settings) if settings.version.as_ref() != Some(version) => OTHER,
             Some(settings) if settings.refused => "its own agent.toml does not go with it: mtxfleet status",
+            Some(settings) if settings.unwritten => "its mediamtx.yml does not have it: mtxfleet status",
             Some(_) => continue,
         };
         lacking.push((member.node.to_string(), why));

@@ -18,7 +18,10 @@ pub struct SettingsReport {
     /// The newest version is not in force there: its own configuration does not go with it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
-    /// It lets nobody in until it has heard which settings the fleet has.
+    /// Its agent has this version, and its MediaMTX has not got the users of it yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unwritten: bool,
+    /// It lets nobody in until it has heard which settings the fleet has, and its MediaMTX has them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits: bool,
 }

@@ -193,6 +193,10 @@ impl Balancers {
         if view.server.health == ServerHealth::Unknown {
             return None;
         }
+        // One that joins would refuse whoever is sent to it. One that has only lost its state folder keeps its streams.
+        if view.fleet.me().peer.settings.as_ref().is_some_and(|settings| settings.waits) {
+            return view.server.streams.is_empty().then_some(BalancerWord::Down);
+        }
         let now = view.now.mono;
         let is_ill = view.server.ill_since.is_some_and(|since| now.since(since) >= ILL_FOR);
         let finds_streams = health.probing.finds_streams(view);

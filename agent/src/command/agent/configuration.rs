@@ -74,6 +74,8 @@ impl Configuration {
         wiring.find_in(refused.subscribe());
         wiring.finders.push(settings::finder(self.history.subscribe()));
         let keeper = Keeper {
+            waits: self.report().waits,
+            unwritten: wiring.unwritten.subscribe(),
             cluster: self.cluster,
             file: self.file,
             saved: self.saved,

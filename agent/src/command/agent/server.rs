@@ -48,9 +48,13 @@ impl Server {
         let path = wiring.path.clone();
         wiring.apply(move |config| tokens::write_down(&path, config));
         if let Some(file) = rendered.file.clone() {
+            let unwritten = wiring.unwritten.clone();
+            wiring.apply(move |_| _ = unwritten.send_replace(true));
             let (configs, orders) =
                 (wiring.watch(|config| Arc::new(config.clone())), pulls.as_ref().map(Pulls::orders));
-            tokio::spawn(Keeper::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock).run());
+            tokio::spawn(
+                Keeper::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock).run(wiring.unwritten.clone()),
+            );
         }
         wiring.find_in(certificates::watch(config.node.id.clone(), certificate_files(&config)));
 

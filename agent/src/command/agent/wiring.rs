@@ -32,6 +32,8 @@ pub(super) struct Wiring {
     pub pace: watch::Sender<Pace>,
     /// The fleet's settings; `None`: not known.
     pub fleets: watch::Sender<Option<Arc<str>>>,
+    /// MediaMTX's file, where the agent writes it, lacks the users of the configuration.
+    pub unwritten: watch::Sender<bool>,
     pub events: Events,
     /// For the verdict.
     pub finders: Vec<Finder>,
@@ -54,6 +56,7 @@ impl Wiring {
             snapshot: watch::Sender::new(Arc::new(starting)),
             pace: watch::Sender::new(Pace::Calm),
             fleets: watch::Sender::new(None),
+            unwritten: watch::Sender::new(false),
             events: Events::new(),
             finders: Vec::new(),
             followers: Vec::new(),

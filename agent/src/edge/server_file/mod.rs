@@ -54,6 +54,8 @@ pub struct Keeper {
     /// The file was written while MediaMTX did not answer. It follows its file from the end of its start on, so that it may have
     /// missed that.
     is_missed: bool,
+    /// After the last look the file had the users of the configuration, whatever else it lacked.
+    has_users: bool,
 }
 
 /// What came of a look.
@@ -84,12 +86,13 @@ impl Keeper {
         pulls: Option<watch::Receiver<Option<PullOrders>>>,
         clock: Clock,
     ) -> Self {
-        let (tried, told, down, is_missed) = Default::default();
-        Self { file, config, mediamtx, pulls, clock, tried, told, down, is_missed }
+        let (tried, told, down, is_missed, has_users) = Default::default();
+        Self { file, config, mediamtx, pulls, clock, tried, told, down, is_missed, has_users }
     }
 
-    /// Until it is dropped. What is wrong is told once, and leaves the file as it is.
-    pub async fn run(mut self) {
+    /// Until it is dropped. What is wrong is told once, and leaves the file as it is. `unwritten` is set with each other configuration,
+    /// and cleared here.
+    pub async fn run(mut self, unwritten: watch::Sender<bool>) {
         let mut every = tokio::time::interval(LOOK_EVERY);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut configs = self.config.clone();
@@ -100,6 +103,9 @@ impl Keeper {
                 Ok(()) = configs.changed() => {}
             }
             let kept = self.look().await;
+            if self.has_users && matches!(configs.has_changed(), Ok(false)) {
+                unwritten.send_if_modified(std::mem::take);
+            }
             let word = self.word(kept);
             // The node tells it, and shows it in its status.
             self.mediamtx.file_word.send_if_modified(|told| {
@@ -134,12 +140,12 @@ impl Keeper {
 
     async fn look(&mut self) -> anyhow::Result<Kept> {
         let kept = self.follow_settings().await;
-        if kept.is_err()
-            && let Err(error) = self.follow_users().await
-        {
-            // Of the two the first is told.
-            tracing::debug!(%error, "MediaMTX's users stay as they are, too");
-        }
+        let has_users = |kept: &Kept| *kept != Kept::NotYet;
+        self.has_users = match &kept {
+            Ok(kept) => has_users(kept),
+            // Of two errors the first is told.
+            Err(_) => self.follow_users().await.is_ok_and(|kept| has_users(&kept)),
+        };
         kept
     }
 
@@ -152,18 +158,16 @@ impl Keeper {
     }
 
     /// Whoever is no user any more does not get in for what else is wrong with a new file.
-    async fn follow_users(&mut self) -> anyhow::Result<()> {
+    async fn follow_users(&mut self) -> anyhow::Result<Kept> {
         let config = self.config();
         let new = tokio::task::spawn_blocking(move || fleets(&config)).await??;
         let text = tokio::fs::read_to_string(&self.file).await?;
-        if !Document::is_rendered(&text) {
-            return Ok(());
-        }
+        anyhow::ensure!(Document::is_rendered(&text), "it was written by hand");
         let old = Document::parse(&text).map_err(anyhow::Error::msg)?.without_marked(MARK_KEY, MARK);
-        if let Some(document) = old.with_users_of(&new) {
-            self.change_to(document).await?;
+        match old.with_users_of(&new) {
+            Some(document) => self.change_to(document).await,
+            None => Ok(Kept::AsItWas),
         }
-        Ok(())
     }
 
     /// `document` is without the cameras that are pulled.

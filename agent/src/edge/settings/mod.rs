@@ -60,6 +60,10 @@ pub struct Keeper {
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
     pub client: reqwest::Client,
     pub agent_login: AgentLogin,
+    /// MediaMTX's file lacks the users of the configuration.
+    pub unwritten: watch::Receiver<bool>,
+    /// [`SettingsReport::waits`], as it was told last.
+    pub waits: bool,
     /// When this node's own file did not go with them last.
     pub refused: Option<Instant>,
 }
@@ -104,6 +108,7 @@ impl Keeper {
                         Err(error) => tracing::warn!(node = %heard.from, "its settings cannot be had: {error:#}"),
                     }
                 }
+                Ok(()) = self.unwritten.changed() => self.report().await,
                 changed = self.snapshots.changed() => if changed.is_err() { return },
                 else => return,
             }
@@ -215,8 +220,10 @@ impl Keeper {
         self.reloads.send(answer).await.is_ok() && answered.await.is_ok_and(|came| came.is_ok())
     }
 
-    async fn report(&self) {
-        let report = SettingsReport { refused: self.refused.is_some(), ..report(&self.saved, &self.cluster) };
+    async fn report(&mut self) {
+        let (report, unwritten) = (report(&self.saved, &self.cluster), *self.unwritten.borrow_and_update());
+        self.waits = report.waits || self.waits && unwritten;
+        let report = SettingsReport { refused: self.refused.is_some(), unwritten, waits: self.waits, ..report };
         let _ = self.node.send(Event::Settings(report)).await;
     }
 
