@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mtxfleet_ai_client::{Codec, Frame, ParameterSets, Track};
+use mtxfleet_ai_client::{Frame, ParameterSets, Track};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -239,8 +239,11 @@ impl Channel {
             if is_alive {
                 reader.reassure(&inner.numberings);
             }
-            if let Some(track) = self.main.filter(|_| reader.to.wants_fillers) {
-                reader.fill(track, self.tracks[track].codec);
+            if let Some(track) = self.main.filter(|_| reader.to.wants_fillers)
+                && let Some(Some((rtp, _))) = reader.to.channels.get(track)
+                && let Some(packet) = inner.numberings[track].filler(self.tracks[track].codec)
+            {
+                let _ = reader.to.queue.try_send(Outgoing::Filler { rtp: *rtp, track, packet });
             }
         }
     }
@@ -306,18 +309,6 @@ impl Joined {
         let Some((rtcp, numbering)) = set_up else { return };
         // Where there is no room it has enough to read.
         let _ = self.to.queue.try_send(Outgoing::Message(writer::interleaved(rtcp, &numbering.sign_of_life())));
-    }
-
-    /// Filler data, which decoders pass over (H.264, section 7.3.2.7; H.265, section 7.3.2.8).
-    fn fill(&self, track: usize, codec: Codec) {
-        let payload: &[u8] = match codec {
-            Codec::H264 => &[12, 0xff, 0x80],
-            Codec::H265 => &[38 << 1, 1, 0xff, 0x80],
-            _ => return,
-        };
-        if let Some(Some((rtp, _))) = self.to.channels.get(track) {
-            let _ = self.to.queue.try_send(Outgoing::Filler { rtp: *rtp, track, payload });
-        }
     }
 
     fn should_wait(&mut self, pause: Duration) -> bool {

@@ -39,6 +39,7 @@ pub(crate) struct Numbering {
     pub ssrc: u32,
     payload_type: u8,
     next_sequence: u16,
+    last_timestamp: u32,
     /// Packets and payload bytes so far, as sender reports tell them.
     packets: u32,
     octets: u32,
@@ -46,7 +47,7 @@ pub(crate) struct Numbering {
 
 impl Numbering {
     pub(crate) const fn new(ssrc: u32, payload_type: u8, first_sequence: u16) -> Self {
-        Self { ssrc, payload_type, next_sequence: first_sequence, packets: 0, octets: 0 }
+        Self { ssrc, payload_type, next_sequence: first_sequence, last_timestamp: 0, packets: 0, octets: 0 }
     }
 
     /// Numbers the packets of the next frame of the track. A keyframe without parameter sets gets the camera's last ones, so
@@ -72,6 +73,7 @@ impl Numbering {
     ) -> Unit {
         // The lower 32 bits: RTP times wrap.
         let timestamp = rtp_time as u32;
+        self.last_timestamp = timestamp;
         let report = wall.and_then(to_ntp).map(|ntp| self.report(ntp, timestamp));
         let sequence = self.next_sequence;
         let packets: Vec<Bytes> = payloads.map(|(payload, marker)| self.packet(timestamp, payload, marker)).collect();
@@ -92,6 +94,17 @@ impl Numbering {
         self.packets = self.packets.wrapping_add(1);
         self.octets = self.octets.wrapping_add(payload.len() as u32);
         packet.freeze()
+    }
+
+    /// Filler data, which decoders pass over (H.264, section 7.3.2.7; H.265, section 7.3.2.8), with the numbers of the last packet.
+    pub(crate) fn filler(&self, codec: Codec) -> Option<Vec<u8>> {
+        let payload: &[u8] = match codec {
+            Codec::H264 => &[12, 0xff, 0x80],
+            Codec::H265 => &[38 << 1, 1, 0xff, 0x80],
+            _ => return None,
+        };
+        let mut last = Self::new(self.ssrc, self.payload_type, self.next_sequence.wrapping_sub(1));
+        Some(last.packet(self.last_timestamp, &Bytes::from_static(payload), true).into())
     }
 
     /// A receiver report about nobody (RFC 3550, section 6.4.2), as who has sent nothing yet sends it.

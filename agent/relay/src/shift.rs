@@ -66,14 +66,12 @@ struct Last {
 }
 
 impl Written {
-    /// A packet that follows the last one, at its time; all later ones make room for it.
-    pub(crate) fn one_more(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
-        let mut packet = [&self.last.as_ref()?.packets.last()?[..RTP_HEADER], payload].concat();
+    /// A packet with the numbers of the track's last one comes behind that; all later ones make room for it.
+    pub(crate) fn one_more(&mut self, packet: &mut [u8]) {
         let ssrc = u32::from_be_bytes([packet[8], packet[9], packet[10], packet[11]]);
         let shift = self.shift.get_or_insert(Shift { ssrc, sequence: 0, timestamp: 0 });
         shift.sequence = shift.sequence.wrapping_add(1);
-        shift.packet(&mut packet);
-        Some(packet)
+        shift.packet(packet);
     }
 
     /// `ssrc` is the track's own.

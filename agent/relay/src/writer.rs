@@ -32,8 +32,8 @@ pub(crate) enum Outgoing {
     Message(Vec<u8>),
     /// A frame, on the interleaved channels of its track; a sender report before it where `report` says so.
     Unit { rtp: u8, rtcp: u8, unit: Arc<Unit>, report: bool, video: bool },
-    /// A packet for this reader alone, which belongs to the last frame that he got of the track.
-    Filler { rtp: u8, track: usize, payload: &'static [u8] },
+    /// A packet for this reader alone, with the numbers of the track's last one.
+    Filler { rtp: u8, track: usize, packet: Vec<u8> },
     /// All before this is written, and nothing after it until the sender that is given back is dropped.
     Pause(oneshot::Sender<(Vec<Written>, oneshot::Sender<()>)>),
 }
@@ -124,19 +124,15 @@ impl Batch {
         let (rtp, rtcp, unit, report) = match outgoing {
             Outgoing::Message(message) => return self.bytes.extend_from_slice(&message),
             Outgoing::Pause(pause) => return self.pause = Some(pause),
-            Outgoing::Filler { rtp, track, payload } => {
-                if let Some(packet) = self.written.get_mut(track).and_then(|written| written.one_more(payload)) {
-                    interleave(&mut self.bytes, rtp, &packet);
-                }
+            Outgoing::Filler { rtp, track, mut packet } => {
+                of_track(&mut self.written, track).one_more(&mut packet);
+                interleave(&mut self.bytes, rtp, &packet);
                 return;
             }
             Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (rtp, rtcp, unit, report),
         };
-        if self.written.len() <= unit.track {
-            self.written.resize(unit.track + 1, Written::default());
-        }
         self.bytes.reserve(unit.bytes + 4 * unit.packets.len());
-        let Written { last, shift } = &mut self.written[unit.track];
+        let Written { last, shift } = of_track(&mut self.written, unit.track);
         if let Some(report) = unit.report.as_ref().filter(|_| report)
             && let (Some(report), Some(shift)) = (interleave(&mut self.bytes, rtcp, report), *shift)
         {
@@ -150,6 +146,11 @@ impl Batch {
         self.of_units += unit.bytes;
         *last = Some(unit);
     }
+}
+
+fn of_track(written: &mut Vec<Written>, track: usize) -> &mut Written {
+    written.resize(written.len().max(track + 1), Written::default());
+    &mut written[track]
 }
 
 /// One packet, to be sent as it is.

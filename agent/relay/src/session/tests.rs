@@ -155,13 +155,14 @@ async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behin
     let (mut vlc, mut other) = (Client::connect(&fixture).await, Client::play(&fixture).await);
     assert_eq!(vlc.status("SETUP", "cam1/trackID=0", "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n").await, 200);
     assert_eq!(vlc.status("PLAY", "cam1/", "User-Agent: LibVLC/3.0.24 (LIVE555 Streaming Media)\r\n").await, 200);
+    (0..2).for_each(|_| fixture.channel.reassure(false));
     fixture.channel.push_test_unit(0, true, 1, 100);
     (0..3).for_each(|_| fixture.channel.reassure(false));
     fixture.channel.push_test_unit(0, false, 2, 100);
 
     assert_eq!([other.packet().await, other.packet().await], [1, 2]);
     let mut got = Vec::new();
-    while got.len() < 4 {
+    while got.len() < 5 {
         let Some(Incoming::Data { channel: 0, data }) = vlc.next().await else { panic!("no packet") };
         got.push(data);
     }
@@ -169,7 +170,7 @@ async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behin
     assert!(got.windows(2).all(|pair| number(&pair[1]) == number(&pair[0]).wrapping_add(1)));
     assert!(got.iter().all(|packet| packet[8..12] == got[0][8..12]), "one SSRC");
     let seen: Vec<_> = got.iter().map(|packet| (packet[7], packet[12..] == [12, 0xff, 0x80])).collect();
-    assert_eq!(seen, [(1, false), (1, true), (1, true), (2, false)]);
+    assert_eq!(seen, [(0, true), (1, false), (1, true), (1, true), (2, false)]);
 }
 
 #[tokio::test]
