@@ -6,7 +6,7 @@ use std::mem::Discriminant;
 use mtxfleet_wire::{ImageId, InstanceId, NodeId, Role};
 
 use crate::cloud::CloudError;
-use crate::health::replacement::{Held, ReplaceReason};
+use crate::health::replacement::{Postponed, ReplaceReason};
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Note {
@@ -47,7 +47,7 @@ pub enum Note {
         leaderless: Option<Role>,
         name: String,
         why: ReplaceReason,
-        held: Held,
+        held: Postponed,
     },
     /// Its instance is not in the cloud's group: nobody would end it.
     Stray {

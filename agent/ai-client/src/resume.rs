@@ -41,12 +41,12 @@ const PICTURES: usize = 1024;
 pub(crate) const ROUNDING: u32 = 1000;
 
 #[derive(Debug)]
-enum Held<T> {
+enum Waiting<T> {
     Unit(Live<T>),
     Gap(Discontinuity),
 }
 
-impl<T> Held<T> {
+impl<T> Waiting<T> {
     const fn holds(&self, hash: u64) -> bool {
         matches!(self, Self::Unit(live) if live.hash == hash)
     }
@@ -110,7 +110,7 @@ pub(crate) struct Splice<T> {
     filling: Option<Filling<T>>,
     /// Places where frames were missing, so far.
     fillings: u64,
-    held: VecDeque<Held<T>>,
+    held: VecDeque<Waiting<T>>,
     out: VecDeque<Out<T>>,
     /// Frames handed over from recordings, those for decoding only not counted.
     pub replayed: u64,
@@ -178,15 +178,15 @@ impl<T> Splice<T> {
     }
 
     pub(crate) fn held_frames(&self) -> impl Iterator<Item = &T> {
-        self.held.iter().filter_map(|held| if let Held::Unit(live) = held { Some(&live.frame) } else { None })
+        self.held.iter().filter_map(|held| if let Waiting::Unit(live) = held { Some(&live.frame) } else { None })
     }
 
     pub(crate) fn undecided(&self) -> Undecided {
         let mut all = self.filling.as_ref().map(|filling| filling.let_go).unwrap_or_default();
         let first = self.filling.as_ref().and_then(|filling| filling.gap);
-        let gaps = self.held.iter().filter_map(|held| if let Held::Gap(gap) = held { Some(*gap) } else { None });
+        let gaps = self.held.iter().filter_map(|held| if let Waiting::Gap(gap) = held { Some(*gap) } else { None });
         first.into_iter().chain(gaps).for_each(|gap| all.add(gap));
-        all.frames = self.held.iter().filter(|held| matches!(held, Held::Unit(_))).count() as u64;
+        all.frames = self.held.iter().filter(|held| matches!(held, Waiting::Unit(_))).count() as u64;
         all
     }
 
@@ -237,7 +237,7 @@ impl<T> Splice<T> {
             None => self.begin_filling(|number| Filling::new(number, Some(gap))),
             Some(filling) if filling.lets_go => filling.let_go.add(gap),
             Some(filling) if self.held.is_empty() && filling.gap.is_none() => filling.gap = Some(gap),
-            Some(_) => self.held.push_back(Held::Gap(gap)),
+            Some(_) => self.held.push_back(Waiting::Gap(gap)),
         }
     }
 
@@ -254,7 +254,7 @@ impl<T> Splice<T> {
             self.given_before += 1;
             return;
         }
-        self.held.push_back(Held::Unit(live));
+        self.held.push_back(Waiting::Unit(live));
         self.join();
     }
 
@@ -274,8 +274,8 @@ impl<T> Splice<T> {
         filling.gap.take().into_iter().for_each(|gap| filling.let_go.add(gap));
         for held in self.held.drain(..) {
             match held {
-                Held::Unit(_) => self.given_before += 1,
-                Held::Gap(gap) => filling.let_go.add(gap),
+                Waiting::Unit(_) => self.given_before += 1,
+                Waiting::Gap(gap) => filling.let_go.add(gap),
             }
         }
         true

@@ -23,7 +23,7 @@ pub(super) struct Budget {
 }
 
 /// Counted until the last who takes it is done.
-struct Held {
+struct Counted {
     answer: Vec<u8>,
     budget: Budget,
 }
@@ -40,7 +40,7 @@ impl Budget {
             return Ok(answer.into());
         }
         let before = self.taken.fetch_add(answer.len(), Ordering::Relaxed);
-        let held = Held { answer, budget: self.clone() };
+        let held = Counted { answer, budget: self.clone() };
         // One alone may be as long as it is.
         if before > 0 && before + held.answer.len() > self.at_most {
             return Err(ApiError::unavailable(
@@ -59,13 +59,13 @@ impl Budget {
     }
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
         &self.answer
     }
 }
 
-impl Drop for Held {
+impl Drop for Counted {
     fn drop(&mut self) {
         self.budget.taken.fetch_sub(self.answer.len(), Ordering::Relaxed);
     }

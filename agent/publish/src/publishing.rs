@@ -82,11 +82,11 @@ pub struct Publishing {
     pub(crate) places: Arc<Semaphore>,
     pub(crate) sums: Sums,
     pub(crate) began: Instant,
-    held: Mutex<Held>,
+    held: Mutex<HeldCameras>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct HeldCameras {
     next: u64,
     cameras: BTreeMap<u64, (Camera, CancellationToken)>,
     /// Connections to each node.
@@ -162,7 +162,7 @@ impl Publishing {
         CameraPermit { at: Arc::clone(self), id, superseded }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, HeldCameras> {
         // Nothing in there can be left half done.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -132,20 +132,20 @@ impl Totals {
 pub(crate) struct Lease {
     pub stream: StreamName,
     pub channel: Arc<Channel>,
-    _held: Held,
+    _held: LeaseCount,
 }
 
 #[derive(Debug)]
-struct Held(watch::Sender<usize>);
+struct LeaseCount(watch::Sender<usize>);
 
-impl Held {
+impl LeaseCount {
     fn new(leases: &watch::Sender<usize>) -> Self {
         leases.send_modify(|count| *count += 1);
         Self(leases.clone())
     }
 }
 
-impl Drop for Held {
+impl Drop for LeaseCount {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
@@ -200,17 +200,17 @@ impl Streams {
         totals
     }
 
-    fn entry(self: &Arc<Self>, stream: &StreamName) -> Result<(watch::Receiver<Opening>, Held), JoinError> {
+    fn entry(self: &Arc<Self>, stream: &StreamName) -> Result<(watch::Receiver<Opening>, LeaseCount), JoinError> {
         let mut open = self.lock();
         if let Some(entry) = open.streams.get(stream) {
-            return Ok((entry.state.clone(), Held::new(&entry.leases)));
+            return Ok((entry.state.clone(), LeaseCount::new(&entry.leases)));
         }
         if open.streams.len() >= self.settings.max_streams {
             return Err(JoinError::TooMany);
         }
         let (sender, state) = watch::channel(Opening::Busy);
         let leases = watch::Sender::new(0);
-        let held = Held::new(&leases);
+        let held = LeaseCount::new(&leases);
         open.streams.insert(stream.clone(), Entry { state: state.clone(), leases: leases.clone() });
         self.tasks.spawn(Arc::clone(self).run(stream.clone(), sender, leases));
         Ok((state, held))

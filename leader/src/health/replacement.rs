@@ -89,7 +89,7 @@ impl std::fmt::Display for ReplaceReason {
 /// Why one that should be replaced is not, yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "held")]
-pub enum Held {
+pub enum Postponed {
     /// Too many were replaced lately.
     Storm { lately: u32, at_most: u32 },
     /// So many look dead at once that it may be the network.
@@ -108,7 +108,7 @@ pub enum Held {
     NoListing,
 }
 
-impl std::fmt::Display for Held {
+impl std::fmt::Display for Postponed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Storm { lately, at_most } => write!(f, "{lately} were replaced lately, {at_most} may be"),
@@ -130,7 +130,7 @@ pub struct Verdict {
     /// Instances that others are to take the place of, again and again until the group no longer counts them.
     pub replace: BTreeMap<InstanceId, ReplaceReason>,
     /// By instance, or by node where none is known.
-    pub held: BTreeMap<String, (ReplaceReason, Held)>,
+    pub held: BTreeMap<String, (ReplaceReason, Postponed)>,
     /// Live members of the role whose instance the group does not list: nobody pays attention to them but they run.
     pub strays: BTreeSet<NodeId>,
 }
@@ -149,7 +149,7 @@ impl Verdict {
             instance: instance.clone(),
             why: why.clone(),
         };
-        let held = |(name, (why, held)): (&String, &(ReplaceReason, Held))| Note::NotReplaced {
+        let held = |(name, (why, held)): (&String, &(ReplaceReason, Postponed))| Note::NotReplaced {
             leaderless,
             name: name.clone(),
             why: why.clone(),
@@ -236,7 +236,7 @@ impl Replacer {
             unheard = never_joined.iter().filter(|instance| !self.is_ordered(&instance.id)).count();
             // As many of these are machines of nodes that are heard.
             unheard = unheard.saturating_sub(unsaid.len());
-            without_instance = unsaid.first().map(|node| Held::MayBelongTo { node: (*node).clone() });
+            without_instance = unsaid.first().map(|node| Postponed::MayBelongTo { node: (*node).clone() });
             wanted.extend(never_joined.into_iter().map(|instance| {
                 let seconds = instance.age.unwrap_or_default().as_secs();
                 (Target::Instance(instance.clone()), ReplaceReason::NeverJoined { seconds })
@@ -248,7 +248,7 @@ impl Replacer {
         let is_alone = members.iter().filter(|member| member.liveness == Liveness::Alive).count() < 2;
         let doubt = match is_alone {
             _ if self.trusts_network => None,
-            true => Some(Held::Alone),
+            true => Some(Postponed::Alone),
             false => self.doubt(&mine, group, unheard),
         };
         self.ordered.retain(|_, ordered| now.since(*ordered) < self.settings.window);
@@ -260,7 +260,7 @@ impl Replacer {
             let held = |why| (reason.clone(), why);
             match target {
                 Target::Instance(instance) if is_kept(&instance, &reason) => {
-                    verdict.held.insert(instance.id.to_string(), held(Held::Protected));
+                    verdict.held.insert(instance.id.to_string(), held(Postponed::Protected));
                 }
                 Target::Instance(instance) => {
                     let doubted = match reason {
@@ -319,7 +319,7 @@ impl Replacer {
     }
 
     /// `unheard`: instances that nobody speaks for.
-    fn doubt(&self, mine: &[Assessed<'_>], group: Option<&Group>, unheard: usize) -> Option<Held> {
+    fn doubt(&self, mine: &[Assessed<'_>], group: Option<&Group>, unheard: usize) -> Option<Postponed> {
         // One that was replaced already is dead beyond doubt, and says nothing about the others; nor does one that left before.
         let counts = |seen: &&Assessed<'_>| match (seen.instance(), group) {
             _ if seen.member.is_in(NodeState::Offline) => false,
@@ -330,14 +330,14 @@ impl Replacer {
         };
         let silent = mine.iter().filter(counts).filter(|seen| seen.liveness != Liveness::Alive).count();
         let (of, dead) = (mine.iter().filter(counts).count() + unheard, silent + unheard);
-        looks_split(dead, of).then_some(Held::HalfDead { dead: dead as u32, of: of as u32 })
+        looks_split(dead, of).then_some(Postponed::HalfDead { dead: dead as u32, of: of as u32 })
     }
 
-    fn storm(&self, instance: &InstanceId) -> Option<Held> {
+    fn storm(&self, instance: &InstanceId) -> Option<Postponed> {
         let at_most = self.settings.at_most;
         let lately = (self.ordered.len() + self.heeded.len()) as u32;
         // Those that were ordered already are ordered again until they are gone, also by a successor.
-        (!self.is_ordered(instance) && lately >= at_most).then_some(Held::Storm { lately, at_most })
+        (!self.is_ordered(instance) && lately >= at_most).then_some(Postponed::Storm { lately, at_most })
     }
 
     /// By whichever orchestrator.
@@ -359,7 +359,7 @@ fn has_neighbour(seen: &Assessed<'_>, members: &[Assessed<'_>]) -> bool {
 enum Target {
     Instance(Instance),
     /// Nothing: why it stays.
-    Kept(NodeId, Held),
+    Kept(NodeId, Postponed),
     /// Its instance is gone, or on its way out: the group has seen to it.
     Gone,
 }
@@ -376,15 +376,17 @@ impl Target {
 
 fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Target {
     let (node, id) = (seen.node(), seen.instance());
-    let Some(group) = group else { return Target::Kept(node.clone(), Held::NoListing) };
+    let Some(group) = group else { return Target::Kept(node.clone(), Postponed::NoListing) };
     let is_its_own = |instance: &&Instance| match id {
         Some(id) => instance.id == *id,
         None => instance.node.as_ref() == Some(node),
     };
     match group.present().find(is_its_own) {
-        Some(_) if seen.load().is_some_and(|load| load.protected) => Target::Kept(node.clone(), Held::ProtectedNode),
+        Some(_) if seen.load().is_some_and(|load| load.protected) => {
+            Target::Kept(node.clone(), Postponed::ProtectedNode)
+        }
         Some(instance) => Target::Instance(instance.clone()),
-        None if id.is_none() => Target::Kept(node.clone(), Held::NoInstance),
+        None if id.is_none() => Target::Kept(node.clone(), Postponed::NoInstance),
         None => Target::Gone,
     }
 }

@@ -128,7 +128,7 @@ fn when_half_looks_dead_the_network_is_doubted() {
     let members = [member("a"), member("b"), dead("c"), dead("d")];
     let verdict = judge(&mut replacer(), 0, &members, Some(&all));
     assert_eq!(replaced(&verdict), [] as [&str; 0]);
-    assert_eq!(verdict.held["i-c"].1, Held::HalfDead { dead: 2, of: 4 });
+    assert_eq!(verdict.held["i-c"].1, Postponed::HalfDead { dead: 2, of: 4 });
     let suspected = taken_for(Liveness::Suspect, member("d"));
     let members = [member("a"), member("b"), dead("c"), suspected];
     assert_eq!(replaced(&judge(&mut replacer(), 0, &members, Some(&all))), [] as [&str; 0], "suspects count too");
@@ -142,7 +142,7 @@ fn the_other_half_is_doubted_also_when_gossip_has_forgotten_it_or_never_told_of_
     let all = group(&["a", "b", "c", "d"]);
     let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), ingestion("i")], Some(&all));
     assert_eq!(replaced(&verdict), [] as [&str; 0]);
-    assert_eq!(verdict.held["i-c"].1, Held::HalfDead { dead: 2, of: 4 });
+    assert_eq!(verdict.held["i-c"].1, Postponed::HalfDead { dead: 2, of: 4 });
     let half_forgotten = [member("a"), member("b"), dead("c"), ingestion("i")];
     let verdict = judge(&mut replacer(), 0, &half_forgotten, Some(&all));
     assert_eq!((replaced(&verdict).len(), verdict.held.len()), (0, 2));
@@ -155,7 +155,7 @@ fn who_hears_nobody_replaces_nobody() {
         let members: Vec<Member> = others.into_iter().chain([member("a")]).collect();
         let verdict = judge(&mut replacer(), 0, &members, Some(&two));
         assert_eq!(replaced(&verdict), [] as [&str; 0]);
-        assert_eq!(verdict.held["i-b"].1, Held::Alone);
+        assert_eq!(verdict.held["i-b"].1, Postponed::Alone);
     }
 }
 
@@ -168,7 +168,7 @@ fn a_storm_of_replacements_is_held_and_goes_on_when_its_window_is_over() {
         names.iter().enumerate().map(|(n, name)| if n < 5 { member(name) } else { hopeless(name) }).collect();
     let verdict = judge(&mut replacer, 0, &members, Some(&all));
     assert_eq!(replaced(&verdict), ["i-f", "i-g", "i-h"]);
-    assert_eq!(verdict.held["i-i"].1, Held::Storm { lately: 3, at_most: 3 });
+    assert_eq!(verdict.held["i-i"].1, Postponed::Storm { lately: 3, at_most: 3 });
     let rest = group(&["a", "b", "c", "d", "e", "i"]);
     assert_eq!(replaced(&judge(&mut replacer, 100, &members, Some(&rest))), [] as [&str; 0]);
     assert_eq!(replaced(&judge(&mut replacer, 610, &members, Some(&rest))), ["i-i"]);
@@ -191,7 +191,7 @@ fn a_successor_goes_on_counting_where_its_predecessor_stopped() {
     second.heed(at(5_000), [said.as_slice()]);
     let verdict = judge(&mut second, 5_000, &members, Some(&all));
     assert_eq!(replaced(&verdict), ["i-f", "i-g", "i-h"], "what was begun is finished");
-    assert_eq!(verdict.held["i-i"].1, Held::Storm { lately: 3, at_most: 3 });
+    assert_eq!(verdict.held["i-i"].1, Postponed::Storm { lately: 3, at_most: 3 });
     assert_eq!(second.ordered_lately(at(5_005)), [], "what was heard is not said again");
     // Its last words stay in gossip as they were.
     second.heed(at(5_400), [said.as_slice()]);
@@ -206,7 +206,7 @@ fn a_successor_goes_on_counting_where_its_predecessor_stopped() {
 fn without_a_listing_nothing_is_replaced_and_nothing_is_an_orphan() {
     let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), dead("c")], None);
     assert_eq!((replaced(&verdict), verdict.strays.len()), (vec![], 0));
-    assert_eq!(verdict.held["c"].1, Held::NoListing);
+    assert_eq!(verdict.held["c"].1, Postponed::NoListing);
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn an_instance_that_may_be_that_of_a_node_that_does_not_say_so_is_left_alone() {
     members[2].liveness = Liveness::Suspect;
     let verdict = judge(&mut replacer, 60, &members, Some(&group));
     assert_eq!(replaced(&verdict), Vec::<&str>::new());
-    assert_eq!(verdict.held["i-c"].1, Held::MayBelongTo { node: id("c") });
+    assert_eq!(verdict.held["i-c"].1, Postponed::MayBelongTo { node: id("c") });
 
     // The cloud ties it to its instance: another that nobody speaks for is an orphan.
     group.instances[2].node = Some(id("c"));
@@ -268,11 +268,11 @@ fn what_the_cloud_protects_or_cannot_be_found_there_is_held_with_the_reason() {
     let mut all = group(&["a", "b", "c"]);
     all.instances[2].protected = true;
     let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), dead("c")], Some(&all));
-    assert_eq!(verdict.held["i-c"].1, Held::Protected);
+    assert_eq!(verdict.held["i-c"].1, Postponed::Protected);
     let mut nameless = dead("c");
     nameless.peer.facts.as_mut().expect("set").instance = None;
     let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), nameless.clone()], Some(&all));
-    assert_eq!(verdict.held["c"].1, Held::NoInstance);
+    assert_eq!(verdict.held["c"].1, Postponed::NoInstance);
     // The cloud may know its node.
     all.instances[2] = Instance { node: Some(id("c")), ..instance("c", 10_000) };
     assert_eq!(replaced(&judge(&mut replacer(), 0, &[member("a"), member("b"), nameless], Some(&all))), ["i-c"]);
@@ -294,7 +294,7 @@ fn one_whose_server_works_is_ended_once_it_is_drained() {
     assert_eq!(verdict.to_end(), BTreeSet::from([instance_id("c")]), "its agent died before it was ended");
     let keeps = Group { keeps: Some("it is suspended".into()), ..all.clone() };
     let verdict = judge(&mut replacer, 15, &[member("a"), member("b"), hopeless("c")], Some(&keeps));
-    assert_eq!((verdict.replace.len(), &verdict.held["i-c"].1), (0, &Held::Protected));
+    assert_eq!((verdict.replace.len(), &verdict.held["i-c"].1), (0, &Postponed::Protected));
     let mut broken = hopeless("c");
     broken.peer.load.as_mut().expect("set").health.as_mut().expect("set").ills = vec![Ill::Disk, Ill::Rtsp];
     assert_eq!(judge(&mut replacer, 20, &[member("a"), member("b"), broken], Some(&all)).to_end().len(), 1);
@@ -306,7 +306,7 @@ fn a_node_that_an_operator_protects_is_not_replaced_and_the_reason_is_said() {
     for mut kept in [hopeless("c"), dead("c")] {
         kept.peer.load.as_mut().expect("set").protected = true;
         let verdict = judge(&mut replacer(), 0, &[member("a"), member("b"), kept], Some(&all));
-        assert_eq!((replaced(&verdict), &verdict.held["c"].1), (vec![], &Held::ProtectedNode));
+        assert_eq!((replaced(&verdict), &verdict.held["c"].1), (vec![], &Postponed::ProtectedNode));
     }
 }
 

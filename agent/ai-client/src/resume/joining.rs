@@ -7,7 +7,9 @@ use mtxfleet_stitch::unevenness;
 
 use super::alignment::{Clocks, Mark, Offset, offset, only_offset};
 use super::take::ticks;
-use super::{COMPARED, Filling, HandedOver, Held, Live, Located, Out, PICTURES, Splice, TAIL, Undecided, steps, zero};
+use super::{
+    COMPARED, Filling, HandedOver, Live, Located, Out, PICTURES, Splice, TAIL, Undecided, Waiting, steps, zero,
+};
 use crate::frame::{Discontinuity, DiscontinuityKind};
 
 /// Frames of content that came once that prove where live frames with times of their own belong.
@@ -29,7 +31,7 @@ impl<T> Splice<T> {
     /// Ends the filling where the held frames go on from the last one handed over; hands over what they do not hold.
     pub(super) fn join(&mut self) {
         let Some(filling) = &self.filling else { return };
-        let waits = matches!(self.held.front(), Some(Held::Unit(_)));
+        let waits = matches!(self.held.front(), Some(Waiting::Unit(_)));
         if waits && filling.gap.is_none() && filling.frames == 0 && !filling.restarted {
             // The stitch found nothing missing.
             return self.release();
@@ -47,8 +49,8 @@ impl<T> Splice<T> {
     /// Live frames up to the next gap among them.
     fn waiting(&self) -> impl Iterator<Item = &Live<T>> {
         self.held.iter().map_while(|held| match held {
-            Held::Unit(live) => Some(live),
-            Held::Gap(_) => None,
+            Waiting::Unit(live) => Some(live),
+            Waiting::Gap(_) => None,
         })
     }
 
@@ -282,8 +284,8 @@ impl<T> Splice<T> {
     fn give_held(&mut self) -> Option<Discontinuity> {
         loop {
             match self.held.pop_front()? {
-                Held::Unit(live) => self.give_live(live),
-                Held::Gap(gap) => return Some(gap),
+                Waiting::Unit(live) => self.give_live(live),
+                Waiting::Gap(gap) => return Some(gap),
             }
         }
     }

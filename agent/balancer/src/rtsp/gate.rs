@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::nodes::{Held, Nodes};
+use super::nodes::{Nodes, Occupied};
 use super::upstream::{Access, Present, Viewers};
 
 /// Who says nothing for so long before he watches is disconnected.
@@ -88,7 +88,7 @@ impl Admitted {
 struct Asked {
     link: Socket,
     read: BytesMut,
-    _held: Held,
+    _held: Occupied,
 }
 
 /// What a request is about.

@@ -65,9 +65,9 @@ pub(super) struct Nodes {
 
 /// A connection that counts at its node.
 #[derive(Debug)]
-pub(super) struct Held(Arc<Mutex<Usage>>, SocketAddr);
+pub(super) struct Occupied(Arc<Mutex<Usage>>, SocketAddr);
 
-impl Drop for Held {
+impl Drop for Occupied {
     fn drop(&mut self) {
         let mut seen = lock(&self.0);
         if let Some(count) = seen.held.get_mut(&self.1) {
@@ -194,7 +194,7 @@ impl Nodes {
     }
 
     /// A connection for this client to the first node that takes it.
-    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Held)> {
+    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Occupied)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
             match node::open(node.rtsp, &node.way, self.told(client)).await {
@@ -209,9 +209,9 @@ impl Nodes {
         Err(failed)
     }
 
-    pub(super) fn hold(&self, node: SocketAddr) -> Held {
+    pub(super) fn hold(&self, node: SocketAddr) -> Occupied {
         *lock(&self.seen).held.entry(node).or_default() += 1;
-        Held(Arc::clone(&self.seen), node)
+        Occupied(Arc::clone(&self.seen), node)
     }
 
     pub(super) fn failed(&self, node: SocketAddr) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_leader::cloud::Group;
-use mtxfleet_leader::health::replacement::{Held, ReplaceReason, ReplaceSettings, Replacer, Verdict};
+use mtxfleet_leader::health::replacement::{Postponed, ReplaceReason, ReplaceSettings, Replacer, Verdict};
 use mtxfleet_leader::{Assessed, Fleet, Note};
 use mtxfleet_wire::{EventKind, InstanceId, Mono, Replaced, Role};
 
@@ -87,9 +87,9 @@ pub fn say_replaced(view: View<'_>, instance: &InstanceId, why: &ReplaceReason, 
 }
 
 /// Numbers in the reasons change; that one is held, and why, is said once.
-fn log_held(before: &BTreeMap<String, (ReplaceReason, Held)>, now: &BTreeMap<String, (ReplaceReason, Held)>) {
+fn log_held(before: &BTreeMap<String, (ReplaceReason, Postponed)>, now: &BTreeMap<String, (ReplaceReason, Postponed)>) {
     for (name, (reason, held)) in now {
-        let kind = |held: &Held| std::mem::discriminant(held);
+        let kind = |held: &Postponed| std::mem::discriminant(held);
         if before.get(name).is_none_or(|(_, said)| kind(said) != kind(held)) {
             tracing::warn!(name, "not replaced although {reason}: {held}");
         }
