@@ -150,6 +150,8 @@ impl Stage {
     /// At an address of its own, since all have the same ports for players.
     async fn launch_node(&mut self, name: &str, role: Role, tls: Option<TlsAcceptor>) {
         let ip = next_address();
+        // First, or one of the others may be given such a port.
+        let players = [listen_at(ip, self.players[0]).await, listen_at(ip, self.players[1]).await];
         let [rtsp, check, http] = [listen_at(ip, 0).await, listen_at(ip, 0).await, listen_at(ip, 0).await];
         let address = |listener: &TcpListener| listener.local_addr().unwrap();
         let facts = NodeFacts {
@@ -171,9 +173,9 @@ impl Stage {
         let (read, opened) = (Mutex::default(), Mutex::default());
         let node = Arc::new(Node { member: Mutex::new(member), word: Mutex::new("ready up 100%"), read, opened });
         self.nodes.lock().unwrap().push(Arc::clone(&node));
-        for port in self.players {
+        for listener in players {
             let (node, answer) = (Arc::clone(&node), answer(&format!("X-Node: {name}\r\n"), ""));
-            serve(listen_at(ip, port).await, move |asked| {
+            serve(listener, move |asked| {
                 node.note(asked);
                 answer.clone()
             });
