@@ -2,10 +2,11 @@
 //! camera: who is to get the newest frames must not be given more than it reads.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use socket2::{Domain, Socket, Type};
 use tokio::time::Instant;
 
 /// Pictures that may wait in the kernel: a program that keeps up has read the one before when the next one comes.
@@ -59,38 +60,41 @@ impl Unread {
     }
 }
 
-/// Bytes between the two ends of a connection, as `/proc/net/tcp` tells (proc(5)); 0 where it does not know them, as of a reader
-/// in a container.
+/// Bytes between the two ends of a connection, as far as the kernel knows them: of a reader in a container it knows our end alone.
 fn in_kernel(own: SocketAddr, reader: SocketAddr) -> u64 {
-    let queue = |from: SocketAddr, to: SocketAddr| {
-        let table = if from.is_ipv4() { "/proc/net/tcp" } else { "/proc/net/tcp6" };
-        let sockets = std::fs::read_to_string(table).unwrap_or_default();
-        let (from, to) = (as_in_table(from), as_in_table(to));
-        let mut queues = sockets.lines().filter_map(|line| {
-            let mut fields = line.split_ascii_whitespace().skip(1);
-            let ends = (fields.next()?, fields.next()?);
-            (ends == (from.as_str(), to.as_str())).then(|| fields.nth(1)).flatten()?.split_once(':')
-        });
-        let bytes = |hex: &str| u64::from_str_radix(hex, 16).unwrap_or_default();
-        queues.next().map_or((0, 0), |(sent, received)| (bytes(sent), bytes(received)))
-    };
+    let (_, unacknowledged) = queues(own, reader).unwrap_or_default();
+    let (received, _) = queues(reader, own).unwrap_or_default();
     // What has arrived and is not acknowledged yet is in both.
-    queue(own, reader).0.max(queue(plain(reader), plain(own)).1)
+    unacknowledged.max(received).into()
 }
 
-/// A socket that listens for both knows a reader by IPv4 as `::ffff:a.b.c.d`, which knows nothing of that.
-const fn plain(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
-/// In words of the machine's own byte order.
-fn as_in_table(address: SocketAddr) -> String {
-    let octets = match address.ip() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
+/// Bytes that one socket has received and sent, and that still wait: sock_diag(7). `/proc/net/tcp` has the same, but for all sockets of
+/// the machine, which takes from 10 ms to seconds.
+fn queues(from: SocketAddr, to: SocketAddr) -> Option<(u32, u32)> {
+    const AF_NETLINK: i32 = 16;
+    const NETLINK_SOCK_DIAG: i32 = 4;
+    const BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const TCP: u8 = 6;
+    const LISTENS: u8 = 10;
+    // A socket that listens for both knows a reader by IPv4 as `::ffff:a.b.c.d`, which knows nothing of that.
+    let address = |of: SocketAddr| match of.ip().to_canonical() {
+        IpAddr::V4(ip) => (Domain::IPV4, [&ip.octets()[..], &[0; 12]].concat()),
+        IpAddr::V6(ip) => (Domain::IPV6, ip.octets().to_vec()),
     };
-    let words = octets.chunks_exact(4).map(|word| u32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
-    format!("{}:{:04X}", words.map(|word| format!("{word:08X}")).collect::<String>(), address.port())
+    let ((family, source), (_, destination)) = (address(from), address(to));
+    // `nlmsghdr` of a request; `inet_diag_req_v2` for any state; its ends, at any interface, without a cookie.
+    let head = [&72_u32.to_ne_bytes()[..], &BY_FAMILY, &1_u16.to_ne_bytes(), &[0; 8]].concat();
+    let wanted = [i32::from(family) as u8, TCP, 0, 0, 0xff, 0xff, 0xff, 0xff];
+    let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
+    let question = [&head[..], &wanted, &ports, &source, &destination, &[0; 4], &[0xff; 8]].concat();
+
+    let mut kernel = Socket::new(AF_NETLINK.into(), Type::DGRAM, Some(NETLINK_SOCK_DIAG.into())).ok()?;
+    kernel.set_nonblocking(true).and_then(|()| kernel.send(&question)).ok()?;
+    // `nlmsghdr` and `inet_diag_msg`. Where there is no such connection, it may be of whoever listens at that port.
+    let mut answer = [0; 80];
+    kernel.read(&mut answer).ok().filter(|_| answer[4..6] == BY_FAMILY && answer[17] != LISTENS)?;
+    let word = |at: usize| u32::from_ne_bytes([answer[at], answer[at + 1], answer[at + 2], answer[at + 3]]);
+    Some((word(72), word(76)))
 }
 
 #[cfg(test)]
@@ -111,6 +115,9 @@ mod tests {
             own.write_all(&[7; 5_000]).await.expect("room");
             (0..5).for_each(|_| unread.sent(1_000, true));
             assert_eq!(in_kernel(unread.own, peer), 5_000);
+            let began = Instant::now();
+            (0..1_000).for_each(|_| _ = in_kernel(unread.own, peer));
+            assert!(began.elapsed() < Duration::from_secs(3), "all other readers wait meanwhile");
             let given_up = unread.read(Duration::from_millis(50)).await;
             assert_eq!(given_up.expect_err("nothing is read").kind(), io::ErrorKind::TimedOut);
             reader.read_exact(&mut [0; 5_000]).await.expect("sent");
