@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mtxfleet_ai_client::Tls;
+use mtxfleet_tests::lab::wait::{PATIENCE, wait_for};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -39,6 +40,9 @@ impl Readers {
             counts.push(Arc::clone(&count));
             tasks.spawn(drain(socket, count));
         }
+        // They are answered before the next keyframe.
+        let flows = async || counts.iter().all(|count| count.load(Relaxed) > 0).then_some(()).ok_or("not yet");
+        wait_for("every reader's first packet", PATIENCE, flows).await?;
         Ok(Self { counts, _tasks: tasks })
     }
 
