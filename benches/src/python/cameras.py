@@ -65,8 +65,8 @@ def ages(images: Images, streams: list[int], start: float) -> Iterator[float]:
 
 
 def delay(stream: int) -> float:
-    """Cameras do not send at the same time."""
-    return stream * 0.618 % 1 / RATE
+    """Cameras do not send at the same time, nor do they have their keyframes together."""
+    return stream * 0.618 % 1 * GOP / RATE
 
 
 def serve() -> None:
@@ -108,7 +108,7 @@ def serve() -> None:
 
     async def send(writer: asyncio.StreamWriter, stream: int) -> None:
         sequence = 0
-        for number in itertools.count(int((time.time() - start) * RATE) + 1):
+        for number in itertools.count(int((time.time() - start - delay(stream)) * RATE) + 1):
             await asyncio.sleep(start + delay(stream) + number / RATE - time.time())
             data = bytearray()
             for payload, last in pictures[number % PERIOD]:

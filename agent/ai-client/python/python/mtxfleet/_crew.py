@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 import threading
@@ -35,6 +36,9 @@ _BEGINS_BEFORE = 0.5
 
 #: Seconds before pictures are wanted in which a thread's last round through its cameras begins.
 _LAST_ROUND = 0.01
+
+#: Of the time until pictures are wanted, a thread keeps so many times the share that it is busy for catching up.
+_CATCHES_UP = 1.5
 
 #: Seconds for which whoever asks for the newest pictures waits for threads that are behind.
 _LEVEL_WITHIN = 0.5
@@ -233,6 +237,8 @@ class Crew:
         return found
 
     def _decode(self, nth: int, hands: int) -> None:
+        # The share of the last second or so in which this thread decoded, as of the end of its last round.
+        busy, ended = 0.0, time.monotonic()
         while not self._over.is_set():
             now = time.monotonic()
             if (early := self._expected - _BEGINS_BEFORE - now) > 0:
@@ -250,13 +256,15 @@ class Crew:
                 self._level(nth)
             else:
                 began = time.monotonic()
-                if sum(camera.decode(room, self._news) for camera in open_ones):
+                has_more = sum(camera.decode(room, self._news) for camera in open_ones)
+                before, ended = ended, time.monotonic()
+                busy = busy * math.exp(before - ended) + ended - began
+                if has_more:
                     self._behind.add(nth)
                     continue
                 self._level(nth)
-                # So that a round finds many frames: the next one begins when it is over in time, and the last finds the newest.
-                ended = time.monotonic()
-                left = self._expected - ended - max(_LAST_ROUND, 2 * (ended - began))
+                # So that a round finds many frames. The busier a thread is, the longer it takes to catch up with a pause.
+                left = max(0.0, self._expected - ended) * (1 - _CATCHES_UP * busy) - _LAST_ROUND
                 if left > 0:
                     self._behind.add(nth)
                     self._turn.wait(min(left, _A_MOMENT))
