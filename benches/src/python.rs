@@ -26,8 +26,8 @@ const PACKETS: usize = 9;
 const GOP: usize = 50;
 /// Rounds; the readers take turns in each.
 const ROUNDS: usize = 3;
-/// More time for each frame than in Rust, at most.
-const GOAL: f64 = 30.0;
+/// Times as much for each frame as in Rust, at most.
+const GOAL: f64 = 2.4;
 
 /// Frames before counting begins, frames counted, and frames a second (`None`: as fast as they are read).
 const PACED: (usize, usize, Option<f64>) = (500, 6_000, Some(1_000.0));
@@ -99,16 +99,12 @@ pub async fn run(arguments: &[String]) -> Result<()> {
             spent[spent.len() / 2]
         });
         for (way, here) in [("for", sync), ("async for", asyncio)] {
-            Figure::new(
-                format!("{what} of an encoded frame in Python's `{way}`, {kind}: more than in Rust"),
-                here - rust,
-                "us",
-                format!("at most {GOAL}"),
-            )
-            .beside("all of it in Rust, same run", rust)
-            .print();
-            if here - rust > GOAL {
-                missed.push(format!("`{way}`, {kind}: {:.0} us more than in Rust", here - rust));
+            let of = format!("{what} of an encoded frame in Python's `{way}`, {kind}");
+            Figure::new(of, here, "us", format!("at most {GOAL} times the peer's"))
+                .beside("Rust, same run", rust)
+                .print();
+            if here > GOAL * rust {
+                missed.push(format!("`{way}`, {kind}: {here:.0} us, and {rust:.0} us in Rust"));
             }
         }
     }
