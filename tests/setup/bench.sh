@@ -11,22 +11,41 @@ if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
 fi
 
-lines=$(mktemp)
-trap 'rm -f "$lines"' EXIT
-failed=()
-for name in "${names[@]}"; do
-    echo "== $name" >&2
-    "$target/release/mtxfleet-bench" "$name" >>"$lines" || failed+=("$name")
+# These count frames, or wait for timers, for half an hour in each row: the rows run side by side. What computes the same on any
+# machine takes the time that they leave. All others measure the machine, and have it for themselves.
+waiting=("odd_cameras" "last_hop" "outage cycles drains failover load_step")
+computing="placement zones amplification frontier"
+
+results=$(mktemp -d)
+trap 'rm -r "$results"' EXIT
+
+# run NICENESS NAMES: those of them that are wanted and have not run, one after the other.
+run() {
+    local name began
+    for name in $2; do
+        [[ " ${names[*]} " == *" $name "* && ! -e $results/$name.json ]] || continue
+        began=$SECONDS
+        nice -n "$1" "$target/release/mtxfleet-bench" "$name" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
+            echo "$name" >>"$results/failed"
+        echo "== $name took $((SECONDS - began)) s" >&2
+    done
+}
+
+for row in "${waiting[@]}"; do
+    run 0 "$row" &
 done
+run 19 "$computing"
+wait
+run 0 "${names[*]}"
 
 {
     echo '['
-    sed '$!s/$/,/; s/^/  /' "$lines"
+    cat "$results"/*.json | sed '$!s/$/,/; s/^/  /'
     echo ']'
 } >"$target/bench.json"
 cat "$target/bench.json"
 echo "Written to $target/bench.json" >&2
-if [ ${#failed[@]} -gt 0 ]; then
-    echo "FAILED: ${failed[*]}" >&2
+if [ -e "$results/failed" ]; then
+    echo "FAILED: $(xargs <"$results/failed")" >&2
     exit 1
 fi
