@@ -348,7 +348,7 @@ impl Assembly {
             return self.out(frame);
         };
         let (time, wall) = (unit.rtp_time, taken(frame.wall));
-        splice.live(Live { hash, time, wall, received: unit.received, frame });
+        splice.live(Live { hash, time, wall, read: wall_now(), received: unit.received, frame });
         self.weigh();
     }
 

@@ -25,6 +25,8 @@ pub(crate) struct Live<T> {
     pub hash: u64,
     pub time: i64,
     pub wall: Duration,
+    /// When it was read, since 1970. What is reported of a camera whose clock is slow may be seconds earlier than it was taken.
+    pub read: Duration,
     /// When it came, on a clock that nobody sets.
     pub received: Duration,
     pub frame: T,

@@ -79,13 +79,19 @@ impl<T> Splice<T> {
             return None;
         }
         let handed_over = zero(self.tail.iter().map(|known| (known.time, known.wall)), self.clock_rate);
-        let live = self.waiting().take(TAIL).map(|live| (live.time + self.shift, live.wall));
-        let expected = handed_over - zero(live, self.clock_rate);
         let uneven = unevenness(self.came.iter().copied(), self.clock_rate as u32);
-        let clocks = Clocks { expected, within: ticks(CLOCKS_APART + uneven, self.clock_rate) };
-        let found = only_offset(&ours, &theirs, clocks, self.rounding);
-        let found = found.filter(|found| found.telling >= self.at_most_all(TELLING));
-        found.or_else(|| self.against_clocks(&ours, &theirs, clocks)).map(|found| found.ticks)
+        let by = |wall: fn(&Live<T>) -> Duration| {
+            let live = self.waiting().take(TAIL).map(|live| (live.time + self.shift, wall(live)));
+            let expected = handed_over - zero(live, self.clock_rate);
+            Clocks { expected, within: ticks(CLOCKS_APART + uneven, self.clock_rate) }
+        };
+        let agreed = |clocks| {
+            only_offset(&ours, &theirs, clocks, self.rounding)
+                .filter(|found| found.telling >= self.at_most_all(TELLING))
+        };
+        let reported = by(|live| live.wall);
+        let found = agreed(reported).or_else(|| filling.by_clock.then(|| agreed(by(|live| live.read)))?);
+        found.or_else(|| self.against_clocks(&ours, &theirs, reported)).map(|found| found.ticks)
     }
 
     /// So many of the held frames, or all, where no more of them will come: between two losses there may be one or two.
@@ -219,7 +225,8 @@ impl<T> Splice<T> {
         times.sort_unstable();
         // A worker that starts again knows that clock to the next wrap at 32 bits.
         let (after, wraps) = if filling.by_clock {
-            let live = self.waiting().map(|live| (live.time + self.shift, live.wall));
+            // No frame is taken after it was read.
+            let live = self.waiting().map(|live| (live.time + self.shift, live.read));
             let recorded = std::iter::once((next.time, next.wall));
             (i64::MIN, zero(recorded, self.clock_rate) - zero(live, self.clock_rate))
         } else if filling.restarted {

@@ -21,7 +21,7 @@ fn known(n: u64) -> HandedOver {
 }
 
 fn live(n: u64, offset: i64) -> Live<u64> {
-    Live { hash: hash(n), time: 3600 * n as i64 + offset, wall: wall(n), received: wall(n), frame: n }
+    Live { hash: hash(n), time: 3600 * n as i64 + offset, wall: wall(n), read: wall(n), received: wall(n), frame: n }
 }
 
 fn recorded(n: u64) -> Recorded<u64> {
@@ -456,6 +456,20 @@ fn what_came_live_before_a_second_loss_is_placed_by_the_camera_s_clock_however_o
     let expected: Vec<Option<u64>> =
         [frames(110..130), vec![None], frames(140..150), vec![None], frames(160..204)].concat();
     assert_eq!(got[..expected.len()], expected);
+}
+
+#[test]
+fn live_frames_that_are_reported_seconds_too_early_follow_a_recording_placed_by_the_clock_in_order_and_at_once() {
+    // A slow clock was set right where the recording lacks the checkpoint's frames, and the last report is from before.
+    let mut splice = Line::new(0, 90_000);
+    splice.resume((105..121).map(known));
+    let early = |n| Live { wall: wall(n) - Duration::from_secs(5), ..live(n, 123_456) };
+    (190..200).for_each(|n| splice.live(early(n)));
+    let filling = splice.need().expect("a recording is wanted").filling;
+    splice.begin(Entry { filling, offset: APART, by_clock: true, after_hole: true, clock_ahead: 0 });
+    (125..195).for_each(|n| splice.recorded(recorded(n)));
+    assert_eq!(drained(&mut splice), [vec![None], frames(125..200)].concat());
+    assert!(!splice.is_filling());
 }
 
 #[test]

@@ -228,6 +228,7 @@ impl World {
             hash: shot.hash,
             time: shot.time,
             wall: EPOCH + shot.sent,
+            read: EPOCH + shot.sent,
             received: shot.sent,
             frame: shot.number,
         };
