@@ -9,7 +9,8 @@
 //!
 //! The module tree in reading order: `process` is what `mtxfleet balancer` knows of it, `server` the process, and `succession` how
 //! one takes over from another; `gate` decides for each viewer, `nodes` where a connection leads, as `words` of their agents say, `upstream` as whom streams are read;
-//! `tls` is what ends here; `cameras` are held by `mtxfleet_publish`; `record` tells agents who is served.
+//! `any_agent` is the one address at which these find the agents; `tls` is what ends here;
+//! `cameras` are held by `mtxfleet_publish`; `record` tells agents who is served.
 
 pub mod process;
 
@@ -22,6 +23,8 @@ mod gate;
 mod nodes;
 
 mod words;
+
+mod any_agent;
 
 mod upstream;
 

@@ -40,6 +40,8 @@ pub(super) struct Node {
     pub is_open: bool,
     /// Heard lately.
     pub is_alive: bool,
+    /// Its agent answered the last time that it was asked.
+    pub answers: bool,
     /// Its share of new connections, above 0.
     pub weight: f64,
     pub agent: Option<(SocketAddr, Way)>,
@@ -90,7 +92,7 @@ impl Nodes {
     pub(super) fn knowing(rtsp: SocketAddr) -> Arc<Self> {
         let (nodes, mut fleet) = (Self::new("lb-1", false), Fleet::example());
         fleet.nodes.values_mut().for_each(|node| node.rtsp = rtsp);
-        nodes.tell(&fleet, &HashMap::new());
+        nodes.tell(&fleet, &HashMap::new(), |_| true);
         Arc::new(nodes)
     }
 
@@ -100,7 +102,7 @@ impl Nodes {
         let known: crate::balancer::SavedFleet = serde_json::from_str(&known).unwrap_or_default();
         let (mut fleet, began) = (known.fleet.after_start(named), Instant::now());
         let mut said = HashMap::new();
-        self.tell(&fleet, &said);
+        self.tell(&fleet, &said, |_| true);
         let mut ticks = interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -113,13 +115,13 @@ impl Nodes {
                 fleet.hear(Mono(began.elapsed()), &view);
                 fleet.forget(|_| false);
             }
-            said.extend(words);
+            said.extend(words.clone());
             said.retain(|node, _| fleet.nodes.contains_key(node));
-            self.tell(&fleet, &said);
+            self.tell(&fleet, &said, |node| words.contains_key(node));
         }
     }
 
-    fn tell(&self, fleet: &Fleet, said: &HashMap<NodeId, Word>) {
+    pub(super) fn tell(&self, fleet: &Fleet, said: &HashMap<NodeId, Word>, answers: impl Fn(&NodeId) -> bool) {
         let node = |(id, node): (&NodeId, &crate::fleet::Node)| {
             let word = said.get(id).copied().unwrap_or(Word { is_open: node.is_in_service(), weight: 100.0 });
             Node {
@@ -129,6 +131,7 @@ impl Nodes {
                 way: node.way(),
                 is_open: word.is_open && node.serves && node.is_heard(),
                 is_alive: node.has_agent(),
+                answers: answers(id),
                 weight: word.weight,
                 agent: node.http().map(|address| {
                     let vouched = |fingerprint| Way::Vouched(Rtsps { port: address.port(), fingerprint });
@@ -163,16 +166,6 @@ impl Nodes {
 
     pub(super) fn cluster(&self) -> String {
         self.cluster.borrow().clone()
-    }
-
-    /// Agents that answer, the one whose turn it is first.
-    pub(super) fn agents(&self, turn: usize) -> Vec<(SocketAddr, Way)> {
-        let known = self.known.borrow();
-        let alive = known.iter().filter(|node| node.is_alive);
-        let mut agents: Vec<_> = alive.filter_map(|node| node.agent.clone()).collect();
-        let first = turn.checked_rem(agents.len()).unwrap_or_default();
-        agents.rotate_left(first);
-        agents
     }
 
     /// Distribution nodes, the best first: by stream, so that all who want it meet at one node.
@@ -254,7 +247,7 @@ mod tests {
             fleet.nodes.insert(id.clone(), node);
             said.insert(id, Word { is_open: true, weight });
         }
-        nodes.tell(&fleet, &said);
+        nodes.tell(&fleet, &said, |_| true);
         let (mut near, mut held) = (0, Vec::new());
         for stream in 0..300 {
             let first = nodes.in_order(&format!("cam{stream}")).swap_remove(0);

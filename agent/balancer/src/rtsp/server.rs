@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener as Listener};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -19,6 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
+use super::any_agent;
 use super::cameras;
 use super::gate::{Client, Counted, Gate};
 use super::nodes::Nodes;
@@ -67,10 +68,9 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     tokio::spawn(async move { following.follow(agents, named, &folder).await });
     _ = tokio::time::timeout(HEAR_FIRST, nodes.are_known()).await;
 
-    // The fleet's agents change while a stream is open.
     let to_agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let agents_url = format!("http://{}", to_agents.local_addr()?);
-    tokio::spawn(lead_to_agents(to_agents, Arc::clone(&nodes)));
+    tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
 
     let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
     let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
@@ -218,26 +218,6 @@ fn upstream(
             ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
         })
     })
-}
-
-/// To any that answers, the next one each time.
-async fn lead_to_agents(listener: TcpListener, nodes: Arc<Nodes>) {
-    let turn = AtomicUsize::new(0);
-    loop {
-        let Ok((mut client, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_AGAIN).await;
-            continue;
-        };
-        let agents = nodes.agents(turn.fetch_add(1, Relaxed));
-        tokio::spawn(async move {
-            for (agent, way) in agents {
-                if let Ok(mut agent) = mtxfleet_connection::node::open(agent, &way, None).await {
-                    return tokio::io::copy_bidirectional(&mut client, &mut agent).await.map(drop);
-                }
-            }
-            Ok(())
-        });
-    }
 }
 
 /// Two files for each client, as HAProxy counts.
