@@ -94,14 +94,14 @@ impl History {
     pub(crate) fn push(&mut self, emitted: Emitted) {
         self.retained_bytes += emitted.len;
         let newest = emitted.received;
-        self.entries.push_back(emitted);
-        if self.entries.len() > self.capacity {
+        if self.entries.len() == self.capacity {
             if self.retained_from == self.first_index {
                 self.release_oldest();
             }
             self.entries.pop_front();
             self.first_index += 1;
         }
+        self.entries.push_back(emitted);
         while let Some(oldest) = self.get(self.retained_from) {
             // The last one stays: a leg that is opened next may begin with it, and it must be known again.
             let old = newest.saturating_sub(oldest.received) > self.retained;
