@@ -11,9 +11,9 @@ if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
 fi
 
-# These count frames, or wait for timers, for up to half an hour a row: the rows run side by side. What computes the same on any
-# machine takes the time that they leave. All others measure the machine, and have it for themselves.
-waiting=("odd_cameras" "last_hop" "outage cycles failover load_step")
+# These count frames, or wait for timers, and take a third of two cores: the rows run side by side. What computes the same on any
+# machine takes the time that they leave. All others have the machine for themselves.
+waiting=("last_hop" "outage cycles failover load_step")
 computing="placement zones amplification frontier"
 
 results=$(mktemp -d)
