@@ -26,10 +26,12 @@ const WATCH: &str = "
     const shown = () => window.player ? window.player.video : document.getElementById('video');
     const seen = { last: performance.now(), cuts: [], changes: [], longest: 0, drawn: 0 };
     const drew = new WeakMap(); // when each <video> had its last picture
-    let before;
+    let before, stood;
     const picture = (video, now) => {
         const still = (now - seen.last) / 1000;
-        if (still > 1) seen.cuts.push(still);
+        // One picture alone ends no cut.
+        if (still > 1) seen.cuts.push(still + (stood ? seen.cuts.pop() : 0));
+        stood = still > 1;
         if (before && before !== video) seen.changes.push(still);
         else seen.longest = Math.max(seen.longest, still);
         seen.last = now;
