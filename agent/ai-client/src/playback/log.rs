@@ -162,8 +162,12 @@ impl Log {
         loop {
             match (self.turn, &mut self.reading) {
                 (Turn::Search, reading) => {
-                    // What is read is read to its end first, unless that hangs.
-                    let may_look = reading.as_ref().is_none_or(|reading| reading.has_ended || reading.hangs);
+                    let may_look = match reading {
+                        // What is read is read to its end first, unless that hangs.
+                        Some(reading) => reading.has_ended || reading.hangs,
+                        // A piece that has begun since the last list is nearer than those that there was no time for.
+                        None => self.unasked.front() != Some(&self.first),
+                    };
                     if self.looks == 0 {
                         self.looking = now;
                     }

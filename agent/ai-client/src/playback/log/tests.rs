@@ -384,6 +384,35 @@ fn a_recording_that_any_agent_reaches_is_found_and_read_on_where_the_camera_was_
 }
 
 #[test]
+fn a_recording_that_began_after_the_first_list_is_looked_into_before_the_old_ones_that_are_left() {
+    let (node, second) = (NodeId::new("ingest-1").expect("valid"), Duration::from_secs(1));
+    let view = |segments: u64| {
+        let start = |number: u64| UnixMillis((EPOCH.as_secs() - 600 + 30 * number) * 1_000);
+        let segment =
+            |number| RecordedSegment { node: node.clone(), run: format!("{number}"), number, start: start(number) };
+        let (stream, segments) = (StreamName::new("cam1").expect("valid"), (0..segments).map(segment).collect());
+        RecordingsView { stream, spans: Vec::new(), segments, clocks: Vec::new(), unanswered: Vec::new() }
+    };
+    let tail = vec![HandedOver { hash: 1, time: 0, wall: EPOCH }];
+    let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
+    let (mut log, mut now) = (Log::new(1, RATE as u32, 2 * second, need, Duration::ZERO), Duration::ZERO);
+    let mut looked = Vec::new();
+    while looked.len() < 3 {
+        match log.next(now) {
+            Ask::List(agent) => log.listed(agent, &view(if now < second { 20 } else { 21 }), EPOCH, EPOCH),
+            Ask::Look(agent, piece) => {
+                log.looked(agent, &piece, &[]);
+                looked.extend(piece.segment.map(|(_, number)| number));
+                now += second;
+            }
+            _ => now += ASK_AGAIN,
+        }
+        assert!(now < 10 * second, "{looked:?}");
+    }
+    assert_eq!(looked, [19, 18, 20]);
+}
+
+#[test]
 fn a_piece_that_could_not_be_looked_into_is_tried_again_before_anything_behind_it_is_read() {
     for (fails, busy) in [(1, 0), (2, 0), (0, 1), (0, 10)] {
         for starts_again in [false, true] {
