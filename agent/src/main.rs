@@ -7,7 +7,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // In pages of 2 MiB, which that allocator asks for and Debian gives unasked, most of an agent's memory would be empty.
+    // In pages of 2 MiB, which that allocator asks for and Debian gives unasked, a third of an agent's memory would be empty.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     mtxfleet::command_line::main()
 }
