@@ -84,7 +84,7 @@ fn no_playback() -> PlaybackSettings {
         credentials,
         agent_login: AgentLogin {
             token: "agent".to_owned(),
-            before: Some("worker".to_owned()),
+            before: watch::Sender::new(Some("worker".to_owned())),
             certificates: Vec::new(),
         },
         fetched: Arc::default(),

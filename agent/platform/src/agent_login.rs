@@ -1,13 +1,16 @@
 //! What an agent shows to another whose address it has from gossip.
 
+use tokio::sync::watch;
+
 /// Good for reports and recordings alone: whoever names an address of its own in gossip learns no token that orders, nor one
 /// that workers have.
 #[derive(Clone)]
 pub struct AgentLogin {
     /// Derived from the cluster key.
     pub token: String,
-    /// For agents of a release before ([`mtxfleet_wire::NodeFacts::knows_agents`]), which want a worker's or an operator's.
-    pub before: Option<String>,
+    /// For agents of a release before ([`mtxfleet_wire::NodeFacts::knows_agents`]), which want a worker's or an operator's. It follows the
+    /// configuration.
+    pub before: watch::Sender<Option<String>>,
     /// Fingerprints of what the fleet's agents show through TLS.
     pub certificates: Vec<String>,
 }
@@ -20,7 +23,7 @@ impl AgentLogin {
 
     /// `knows_agents` is what the other says of itself.
     pub fn sign(&self, request: reqwest::RequestBuilder, knows_agents: bool) -> reqwest::RequestBuilder {
-        match &self.before {
+        match &*self.before.borrow() {
             _ if knows_agents => request.bearer_auth(&self.token),
             Some(token) => request.bearer_auth(token),
             None => request,

@@ -7,11 +7,12 @@ use anyhow::Context as _;
 use mediamtx_config::Document;
 use mtxfleet_settings::Credentials;
 use mtxfleet_tls::Identity;
+use tokio::sync::watch;
 
 use crate::config::{ClusterKey, Config, Secret};
 use crate::edge::access::{Doorman, DoormanServer};
 use crate::edge::agent_login::AgentLogin;
-use crate::edge::http::Keys;
+use crate::edge::http::{HttpServer, Keys};
 
 /// What the agent's HTTP API takes.
 pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
@@ -31,12 +32,25 @@ pub(super) fn keys(config: &Config, doorman: Option<Arc<Doorman>>) -> Keys {
 
 /// What it shows to other agents.
 pub(super) fn agent_login(config: &Config) -> AgentLogin {
-    let before = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
     AgentLogin {
         token: config.cluster.key.agent_token(),
-        // Nodes of a release that would need it are in no strict fleet.
-        before: before.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned()),
+        before: watch::Sender::new(token_for_older(config)),
         certificates: config.cluster.good_keys().map(|key| Identity::of(&key.agent_seed()).fingerprint()).collect(),
+    }
+}
+
+/// Nodes of a release that would need it are in no strict fleet.
+fn token_for_older(config: &Config) -> Option<String> {
+    let token = config.http.worker_tokens.first().or_else(|| config.http.tokens.first());
+    token.filter(|_| !config.cluster.strict).map(|secret| secret.expose().to_owned())
+}
+
+/// Keeps the tokens that the API takes, and the one that is shown to others, as the configuration has them.
+pub(super) fn follower(server: &HttpServer, shown: &AgentLogin) -> impl Fn(&Config) + Send + Sync + use<> {
+    let (auth, before) = (Arc::clone(&server.auth), shown.before.clone());
+    move |config| {
+        auth.replace_tokens(keys(config, None));
+        before.send_replace(token_for_older(config));
     }
 }
 

@@ -92,7 +92,11 @@ async fn an_agent(dir: &Path) -> (EventLoop, Vec<Effect>) {
         recordings_fetched: Arc::default(),
         forwarder: Forwarder {
             client: reqwest::Client::new(),
-            agent_login: AgentLogin { token: String::new(), before: None, certificates: Vec::new() },
+            agent_login: AgentLogin {
+                token: String::new(),
+                before: watch::Sender::new(None),
+                certificates: Vec::new(),
+            },
         },
     };
     let files = Files {

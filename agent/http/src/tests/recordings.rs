@@ -63,7 +63,7 @@ async fn two_agents() -> (Api, Api) {
     let ingestion = api_with(with_server, Limits::default()).await;
     let mut without = tokens();
     // It knows no worker's token: what it shows is an agent's.
-    without.playback.agent_login.before = None;
+    without.playback.agent_login.before.send_replace(None);
     let distribution = api_with(without, Limits::default()).await;
     let mut snapshot = full_snapshot();
     let member = |node: &str, http: String| {

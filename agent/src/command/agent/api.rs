@@ -88,8 +88,7 @@ impl Api {
             HttpServer::start(settings, snapshots.clone(), requests_in, feed.clone(), Arc::clone(&wiring.metrics));
         let taken = || format!("cannot serve HTTP on {}; choose another address in http.listen", config.http.listen);
         let server = server.await.with_context(taken)?;
-        let auth = Arc::clone(&server.auth);
-        wiring.follow(move |config| auth.replace_tokens(logins::keys(config, None)));
+        wiring.follow(logins::follower(&server, &agent_login));
         wiring.find_in(frames_lost::watch(server.workers.clone(), snapshots.clone()));
 
         let webhooks = Webhooks::default();

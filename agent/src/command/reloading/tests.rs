@@ -8,7 +8,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
 use crate::command::logins;
-use crate::edge::agent_login::AgentLogin;
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -34,6 +33,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     let (_snapshot, shown) = watch::channel(Arc::new(Snapshot::starting("a", &id, UnixMillis(1))));
     let (requests, _http) = mpsc::channel(1);
     let (reloads, orders) = mpsc::channel(1);
+    let agent_login = logins::agent_login(&running);
     let settings = HttpSettings {
         listen: ([127, 0, 0, 1], 0).into(),
         identity: mtxfleet_tls::Identity::of(&[1; 32]),
@@ -44,7 +44,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
             folder: None,
             archive: None,
             credentials: running.cluster.key.fleet_credentials(),
-            agent_login: AgentLogin { token: String::new(), before: None, certificates: Vec::new() },
+            agent_login: agent_login.clone(),
             fetched: Arc::default(),
         },
         workers: None,
@@ -56,10 +56,9 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     let server = server.await.expect("listens");
     let (node, mut events) = mpsc::channel(1);
     let (refused, refusals) = watch::channel(Vec::new());
-    let auth = Arc::clone(&server.auth);
     let mut reloading = Reloading {
         path: path.clone(),
-        followers: vec![Box::new(move |config| auth.replace_tokens(logins::keys(config, None)))],
+        followers: vec![Box::new(logins::follower(&server, &agent_login))],
         logins: Logins::start(&running).await.expect("made"),
         resolver: None,
         fleets: watch::channel(None).1,
@@ -91,6 +90,10 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         let answer = client.post(url).bearer_auth(token).send().await.expect("an answer");
         (answer.status(), answer.json::<serde_json::Value>().await.expect("JSON"))
     };
+    let shown_to_older = || {
+        let request = agent_login.sign(client.get("http://127.0.0.1/"), false).build().expect("a request");
+        request.headers().get("authorization").cloned()
+    };
     write(text("second-0123456789", "min_ingestion = 3\n[node.x]"));
     let (status, body) = reload("first-0123456789").await;
     assert_eq!(status, StatusCode::CONFLICT);
@@ -104,14 +107,16 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     assert_eq!(body["needs_restart"], serde_json::json!(["gossip.interval", "gossip.listen"]));
     assert_eq!(refusals.borrow().iter().map(|found| found.problem.as_str()).collect::<Vec<_>>(), ["restart_needed"]);
     assert_eq!(reload("first-0123456789").await.0, StatusCode::UNAUTHORIZED);
+    assert_eq!(shown_to_older().expect("a token"), "Bearer second-0123456789");
 
-    write(text("second-0123456789", "min_ingestion = 4"));
+    write(text("second-0123456789", "min_ingestion = 4\nstrict = true"));
     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP).expect("sent");
     let minima = tokio::time::timeout(LIMIT, taken).await.expect("the signal is heard").expect("ends");
     assert_eq!(minima, [3, 4]);
+    assert_eq!(shown_to_older(), None);
 
     assert!(!until_anew.is_finished());
-    write(text("second-0123456789", "min_ingestion = 4\n[gossip]\ninterval = \"1s\""));
+    write(text("second-0123456789", "min_ingestion = 4\nstrict = true\n[gossip]\ninterval = \"1s\""));
     let (_, body) = reload("second-0123456789").await;
     assert_eq!((&body["starts_anew"], &body["needs_restart"]), (&["gossip.interval"].into(), &serde_json::json!([])));
     tokio::time::timeout(LIMIT, until_anew).await.expect("the agent starts anew").expect("no panic");

@@ -33,7 +33,11 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         folder: None,
         archive: None,
         credentials: Credentials { user: "fleet".to_owned(), password: "secret".to_owned() },
-        agent_login: AgentLogin { token: "agent".to_owned(), before: None, certificates: Vec::new() },
+        agent_login: AgentLogin {
+            token: "agent".to_owned(),
+            before: watch::Sender::new(None),
+            certificates: Vec::new(),
+        },
         fetched: Arc::default(),
     };
     let settings = HttpSettings {
