@@ -3,7 +3,7 @@
 //!
 //! All cameras at once, with a worker each; a plain reader that reconnects at once meets the same crashes. Clocks are put forwards
 //! and back every minute meanwhile, in the time zone of Berlin, and beside it in that of New York.
-//! `MTXFLEET_BENCH_ODD_CRASHES` sets how many crashes in each zone, and how many restarts (50, which take hours). Needs MediaMTX
+//! `MTXFLEET_BENCH_ODD_CRASHES` sets how many crashes in each zone, and how many restarts (50). Needs MediaMTX
 //! itself, which records.
 
 use std::collections::{HashMap, HashSet};
@@ -381,11 +381,11 @@ async fn restarts(mut lab: Lab, cameras: &Cameras, count: usize, zone: &str) -> 
         workers.iter_mut().try_for_each(|worker| worker.process.restart())?;
         let (mut began, mut live) = (vec![None::<Instant>; workers.len()], vec![None; workers.len()]);
         let is_live = |place: usize| {
-            let worker = &workers[place];
-            if began[place].is_none() && worker.life(number + 1).is_ok_and(|life| life.contains("\nF ")) {
+            let life = workers[place].life(number + 1).unwrap_or_default();
+            if began[place].is_none() && life.frames > 0 {
                 began[place] = Some(Instant::now());
             }
-            if live[place].is_none() && worker.is_live(number + 1).unwrap_or_default() {
+            if live[place].is_none() && life.is_live {
                 live[place] = began[place].map(|began| began.elapsed());
             }
             live[place].is_some()

@@ -121,7 +121,7 @@ async fn a_worker_that_was_away_has_every_frame_though_two_nodes_that_recorded_t
     assert!(spans.as_ref().is_ok_and(|spans| spans.len() >= 2), "{spans:?}");
 
     worker.process.restart().expect("it runs");
-    wait_for("the worker to catch up", WITHIN, async || match worker.is_live(2) {
+    wait_for("the worker to catch up", WITHIN, async || match worker.life(2).map(|life| life.is_live) {
         Ok(true) => Ok(()),
         other => Err(format!("{other:?}: {}", worker.process.log_tail())),
     })

@@ -1,6 +1,9 @@
 //! A worker as a process of its own, that can be killed at any moment and started again.
 
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +17,38 @@ use crate::compare::Arrival;
 #[derive(Debug)]
 pub struct WorkerProcess {
     pub process: Process,
+    seen: Mutex<Progress>,
+}
+
+/// How far it has come, by as much of its log as has been read: waits look twenty times a second, at logs of megabytes.
+#[derive(Debug, Default)]
+struct Progress {
+    bytes: u64,
+    lives: Vec<Life>,
+}
+
+/// What a worker has had since it was started for one time.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Life {
+    pub frames: usize,
+    /// One of them came live.
+    pub is_live: bool,
+}
+
+impl Progress {
+    /// Takes the whole lines of what follows in the log.
+    fn add(&mut self, text: &str) {
+        for line in text.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+            self.bytes += line.len() as u64;
+            // A kill may have cut the line before it short.
+            if line.contains("start ") {
+                self.lives.push(Life::default());
+            } else if let Some(life) = self.lives.last_mut().filter(|_| line.starts_with("F ")) {
+                life.frames += 1;
+                life.is_live |= [" new ", " early "].iter().any(|kind| line.contains(kind));
+            }
+        }
+    }
 }
 
 /// What its lives did, from its log.
@@ -66,7 +101,7 @@ impl WorkerProcess {
         redis: bool,
     ) -> Result<Self> {
         let recipe = Self::recipe(lab, id, process, stream, journal, redis)?;
-        Ok(Self { process: recipe.start(&lab.logs())? })
+        Ok(Self { process: recipe.start(&lab.logs())?, seen: Mutex::default() })
     }
 
     /// One that waits for recordings no longer than programs do that set nothing.
@@ -75,7 +110,7 @@ impl WorkerProcess {
     /// When it cannot be run.
     pub fn start_impatient(lab: &Lab, id: &str, stream: &str) -> Result<Self> {
         let recipe = Self::recipe(lab, id, id, stream, None, true)?.env("MTXFLEET_LAB_IMPATIENT", "yes");
-        Ok(Self { process: recipe.start(&lab.logs())? })
+        Ok(Self { process: recipe.start(&lab.logs())?, seen: Mutex::default() })
     }
 
     fn recipe(lab: &Lab, id: &str, process: &str, stream: &str, journal: Option<&Path>, redis: bool) -> Result<Recipe> {
@@ -93,27 +128,24 @@ impl WorkerProcess {
     /// # Errors
     /// When its log cannot be read.
     pub fn frames(&self) -> Result<usize> {
-        let text = std::fs::read_to_string(self.process.log_path())?;
-        Ok(text.lines().filter(|line| line.starts_with("F ")).count())
+        Ok(self.progress()?.lives.iter().map(|life| life.frames).sum())
     }
 
-    /// Whether it has had a frame since it was started last that came live.
+    /// The first one is 1.
     ///
     /// # Errors
     /// When its log cannot be read.
-    pub fn is_live(&self, lives: usize) -> Result<bool> {
-        let last = self.life(lives)?;
-        Ok([" new ", " early "].iter().any(|kind| last.contains(kind)))
+    pub fn life(&self, number: usize) -> Result<Life> {
+        Ok(self.progress()?.lives.get(number - 1).copied().unwrap_or_default())
     }
 
-    /// What it has written since it was started for this time, the first being 1.
-    ///
-    /// # Errors
-    /// When its log cannot be read.
-    pub fn life(&self, number: usize) -> Result<String> {
-        let text = self.log()?;
-        let mut starts = text.match_indices("start ");
-        Ok(starts.nth(number - 1).map_or_else(String::new, |(at, _)| text[at..].to_owned()))
+    fn progress(&self) -> Result<MutexGuard<'_, Progress>> {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut log, mut more) = (File::open(self.process.log_path())?, String::new());
+        log.seek(SeekFrom::Start(seen.bytes))?;
+        log.read_to_string(&mut more)?;
+        seen.add(&more);
+        Ok(seen)
     }
 
     /// # Errors
@@ -181,6 +213,15 @@ impl Lives {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_counts_once_it_is_whole_and_for_the_life_that_wrote_it() {
+        let (log, mut seen) = ("start live\nF 1 new 0\nF 2 nstart resumed 1\nF 2 replayed 1\n", Progress::default());
+        for written in 0..=log.len() {
+            seen.add(&log[seen.bytes as usize..written]);
+        }
+        assert_eq!(seen.lives, [Life { frames: 1, is_live: true }, Life { frames: 1, is_live: false }]);
+    }
 
     #[test]
     fn a_gap_counts_once_when_a_worker_was_killed_before_its_checkpoint_was_behind_it() {
