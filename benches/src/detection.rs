@@ -2,34 +2,30 @@
 //!
 //! Each agent is a process of its own: the gossip edge and the verdicts of an agent, without its server. One is killed
 //! with SIGKILL, stopped with SIGSTOP (its socket stays open, as nothing says that it is gone), or stopped for a second;
-//! then under a quarter of loss, and on a starved machine. hashicorp/memberlist with its LAN defaults meets the same crashes in the same
+//! then under a quarter of loss. hashicorp/memberlist with its LAN defaults meets the same crashes in the same
 //! run, where Go is installed.
 //!
 //! `MTXFLEET_BENCH_CRASHES` sets how many SIGKILLs (30; of the other crashes and the stalls a third), `MTXFLEET_BENCH_NODES`
-//! how many agents (30), `MTXFLEET_BENCH_PARTS` what is done (`kill,stop,loss,starved`, and `soak`, which is left out by
+//! how many agents (30), `MTXFLEET_BENCH_PARTS` what is done (`kill,stop,loss`, and `soak`, which is left out by
 //! default: agents at rest for `MTXFLEET_BENCH_SOAK` seconds, an hour).
 
 mod member;
-mod swarm;
+pub mod swarm;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::figure::Figure;
-use anyhow::{Context as _, Result, bail, ensure};
+use crate::figure::{Figure, number};
+use anyhow::{Result, bail, ensure};
 use swarm::{Crash, Kind, Swarm};
 
 const CRASHES: usize = 30;
-const NODES: usize = 30;
-const PARTS: &str = "kill,stop,loss,starved";
+pub const NODES: usize = 30;
+const PARTS: &str = "kill,stop,loss";
 /// Of memberlist, each of which takes longer.
 const PEER_CRASHES: usize = 5;
 const SUSPECTED_WITHIN: Duration = Duration::from_secs(20);
-/// On a machine that is starved on purpose.
-const STARVED_WITHIN: Duration = Duration::from_secs(60);
 /// Time in which nothing happens, and nobody may be suspected.
-const AT_REST: Duration = Duration::from_secs(60);
+pub const AT_REST: Duration = Duration::from_secs(60);
 const SOAK: usize = 3600;
 const STALL: Duration = Duration::from_secs(1);
 
@@ -37,8 +33,8 @@ pub fn run(arguments: &[String]) -> Result<()> {
     if let [name, loss, seeds @ ..] = arguments {
         return member::run(name, loss.parse()?, seeds);
     }
-    let crashes = from_environment("MTXFLEET_BENCH_CRASHES", CRASHES)?;
-    let nodes = from_environment("MTXFLEET_BENCH_NODES", NODES)?;
+    let crashes = number("MTXFLEET_BENCH_CRASHES", CRASHES)?;
+    let nodes = number("MTXFLEET_BENCH_NODES", NODES)?;
     let parts = std::env::var("MTXFLEET_BENCH_PARTS").unwrap_or_else(|_| PARTS.to_owned());
     let of_others = crashes.div_ceil(3);
     let mut missed = Vec::new();
@@ -71,18 +67,9 @@ pub fn run(arguments: &[String]) -> Result<()> {
                 run.rest(AT_REST);
                 run.end();
             }
-            "starved" => {
-                let mut run = Run::start(nodes, 0, "two busy threads a core beside it", &mut missed)?;
-                let busy = Busy::start();
-                run.crash(Crash::Kill, "SIGKILL", of_others.div_ceil(2), STARVED_WITHIN, false, None)?;
-                run.stall(of_others.div_ceil(2))?;
-                run.rest(AT_REST);
-                drop(busy);
-                run.end();
-            }
             "soak" => {
                 let mut run = Run::start(nodes, 0, "at rest", &mut missed)?;
-                run.rest(Duration::from_secs(from_environment("MTXFLEET_BENCH_SOAK", SOAK)? as u64));
+                run.rest(Duration::from_secs(number("MTXFLEET_BENCH_SOAK", SOAK)? as u64));
                 run.end();
             }
             other => bail!("MTXFLEET_BENCH_PARTS has {other:?}, which is none of {PARTS},soak"),
@@ -93,7 +80,7 @@ pub fn run(arguments: &[String]) -> Result<()> {
 }
 
 /// One swarm of agents under one condition, and what is counted of it.
-struct Run<'a> {
+pub struct Run<'a> {
     swarm: Swarm,
     nodes: usize,
     condition: &'static str,
@@ -102,13 +89,18 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn start(nodes: usize, lose_in_1000: u32, condition: &'static str, missed: &'a mut Vec<String>) -> Result<Self> {
+    pub fn start(
+        nodes: usize,
+        lose_in_1000: u32,
+        condition: &'static str,
+        missed: &'a mut Vec<String>,
+    ) -> Result<Self> {
         eprintln!("== {nodes} agents, {condition}");
         let swarm = Swarm::start(Kind::Agents { lose_in_1000 }, nodes)?;
         Ok(Self { swarm, nodes, condition, began: Instant::now(), missed })
     }
 
-    fn crash(
+    pub fn crash(
         &mut self,
         crash: Crash,
         how: &str,
@@ -129,7 +121,7 @@ impl<'a> Run<'a> {
     }
 
     /// Stalls of a second: suspected, and never dead.
-    fn stall(&mut self, count: usize) -> Result<()> {
+    pub fn stall(&mut self, count: usize) -> Result<()> {
         let before = self.swarm.wrong();
         for _ in 0..count {
             self.swarm.stall(STALL)?;
@@ -140,7 +132,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn rest(&mut self, time: Duration) {
+    pub fn rest(&mut self, time: Duration) {
         let before = self.swarm.wrong();
         self.swarm.rest(time);
         let suspected = self.swarm.wrong().suspected - before.suspected;
@@ -150,7 +142,7 @@ impl<'a> Run<'a> {
     }
 
     /// Of the whole run, crashes and stalls included.
-    fn end(self) {
+    pub fn end(self) {
         let wrong = self.swarm.wrong();
         let node_seconds = self.began.elapsed().as_secs() * self.nodes as u64;
         let of = format!("in {node_seconds} node-seconds, {}", self.condition);
@@ -159,30 +151,6 @@ impl<'a> Run<'a> {
         if wrong.dead > 0 {
             self.missed.push(format!("{} wrong deaths {of}", wrong.dead));
         }
-    }
-}
-
-/// Threads that want all of the processor, until dropped.
-struct Busy(Arc<AtomicBool>);
-
-impl Busy {
-    fn start() -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        for _ in 0..2 * std::thread::available_parallelism().map_or(1, usize::from) {
-            let stop = Arc::clone(&stop);
-            std::thread::spawn(move || {
-                while !stop.load(Ordering::Relaxed) {
-                    std::hint::spin_loop();
-                }
-            });
-        }
-        Self(stop)
-    }
-}
-
-impl Drop for Busy {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 
@@ -258,11 +226,4 @@ impl Seen {
 fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
-}
-
-fn from_environment(name: &str, default: usize) -> Result<usize> {
-    match std::env::var(name) {
-        Ok(text) => text.parse().with_context(|| format!("{name} is no number")),
-        Err(_) => Ok(default),
-    }
 }

@@ -1,14 +1,13 @@
-//! What becomes of cameras, and of those who read them, when an ingestion node is drained or crashes, and when a camera restarts.
+//! What becomes of cameras, and of those who read them, when an ingestion node is drained or crashes.
 //!
-//! `MTXFLEET_BENCH_CAMERAS` sets how many cameras the node has (100), `MTXFLEET_BENCH_RESTARTS` how often one restarts (100),
-//! `MTXFLEET_BENCH_PARTS` what is done (`publishing,pulled,restarts`). Readers are workers, and plain readers that reconnect at once.
+//! `MTXFLEET_BENCH_CAMERAS` sets how many cameras the node has (100), `MTXFLEET_BENCH_PARTS` what is done (`publishing,pulled`). Readers
+//! are workers, and plain readers that reconnect at once.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mtxfleet_ai_client::StreamConfig;
 use mtxfleet_tests::compare::Arrival;
 use mtxfleet_tests::lab::address::Loopback;
 use mtxfleet_tests::lab::node::Settings;
@@ -19,38 +18,35 @@ use mtxfleet_tests::lab::worker::Worker;
 use mtxfleet_tests::lab::{Lab, drain};
 use mtxfleet_tests::odd_camera::{Habit, OddCamera};
 use mtxfleet_tests::server_binary::{self, ServerBinary, ServerKind};
-use mtxfleet_wire::{DrainOutcome, NodeId, Role};
+use mtxfleet_wire::{DrainOutcome, NodeId};
 
 use crate::crashes::kill;
 use crate::figure::{Figure, number};
 
 const CAMERAS: usize = 100;
-const RESTARTS: usize = 100;
-const PARTS: &str = "publishing,pulled,restarts";
+const PARTS: &str = "publishing,pulled";
 
 /// In seconds, as all that follows.
 const DRAINED_WITHIN: f64 = 15.0;
 const AWAY_AT_MOST: f64 = 0.44;
-/// Beyond the wait for a keyframe, both.
+/// Beyond the wait for a keyframe.
 const READ_AGAIN_WITHIN: f64 = 3.0;
-const RESTARTED_WITHIN: f64 = 1.0;
 
 /// Between two keyframes.
-const KEYFRAMES: f64 = 1.0;
+pub const KEYFRAMES: f64 = 1.0;
 
 /// Hundreds of cameras take a while on a busy machine.
 const WITHIN: Duration = Duration::from_secs(600);
 
 /// Frames that every reader gets before something happens, and after.
-const FRAMES: usize = 25;
+pub const FRAMES: usize = 25;
 
 /// What was sent right before a connection was cut may have come after.
-const MARGIN: Duration = Duration::from_millis(100);
+pub const MARGIN: Duration = Duration::from_millis(100);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn run() -> Result<()> {
-    let (cameras, restarts) =
-        (number("MTXFLEET_BENCH_CAMERAS", CAMERAS)?, number("MTXFLEET_BENCH_RESTARTS", RESTARTS)?);
+    let cameras = number("MTXFLEET_BENCH_CAMERAS", CAMERAS)?;
     let server = tokio::task::spawn_blocking(server_binary::find).await??;
     eprintln!("on {}", server.kind);
     let mut missed = Vec::new();
@@ -58,7 +54,6 @@ pub async fn run() -> Result<()> {
         missed.extend(match part {
             "publishing" => publishing(server.clone(), cameras).await?,
             "pulled" => pulled(server.clone(), cameras).await?,
-            "restarts" => restarting(server.clone(), restarts).await?,
             other => bail!("MTXFLEET_BENCH_PARTS: {other:?} is none of {PARTS}"),
         });
     }
@@ -68,7 +63,7 @@ pub async fn run() -> Result<()> {
 }
 
 /// Prints a time, and gives what is wrong with it.
-fn judge(what: String, seconds: f64, most: f64, peer: (&str, f64)) -> Option<String> {
+pub fn judge(what: String, seconds: f64, most: f64, peer: (&str, f64)) -> Option<String> {
     let missed = (seconds > most).then(|| format!("{what}: {seconds:.1} s"));
     Figure::new(what, seconds, "s", format!("at most {most}")).beside(peer.0, peer.1).print();
     missed
@@ -85,7 +80,7 @@ fn judge_readers(crash: &str, (workers, plain): (f64, f64), most: f64) -> Vec<St
 }
 
 /// After how long a reader had the first frame that was sent after a moment; all the time until now when it had none.
-fn again(sent: &[Arrival], got: &[Arrival], when: Instant) -> f64 {
+pub fn again(sent: &[Arrival], got: &[Arrival], when: Instant) -> f64 {
     let after: HashSet<u64> = sent.iter().filter(|frame| frame.at > when + MARGIN).map(|frame| frame.hash).collect();
     let first = got.iter().filter(|frame| after.contains(&frame.hash)).map(|frame| frame.at).min();
     first.unwrap_or_else(Instant::now).saturating_duration_since(when).as_secs_f64()
@@ -237,15 +232,15 @@ async fn pulled(server: ServerBinary, count: usize) -> Result<Vec<String>> {
 }
 
 /// Two servers without a fleet: one takes the camera, the other pulls it from there.
-struct Bare {
-    ingestion: SocketAddr,
-    distribution: SocketAddr,
+pub struct Bare {
+    pub ingestion: SocketAddr,
+    pub distribution: SocketAddr,
     _servers: [Process; 2],
     _folder: tempfile::TempDir,
 }
 
 impl Bare {
-    fn start(binary: &ServerBinary) -> Result<Self> {
+    pub fn start(binary: &ServerBinary) -> Result<Self> {
         let (mut loopback, folder) = (Loopback::next(), tempfile::tempdir()?);
         let (ingestion, distribution) = (loopback.port()?, loopback.port()?);
         let mut serve = |name: &str, rtsp, path: &str| -> Result<Process> {
@@ -262,78 +257,4 @@ impl Bare {
         let servers = [serve("ingestion", ingestion, "all_others:")?, serve("distribution", distribution, &source)?];
         Ok(Self { ingestion, distribution, _servers: servers, _folder: folder })
     }
-}
-
-/// What a reader has got by now.
-type SoFar = Box<dyn Fn() -> Vec<Arrival>>;
-
-async fn restarting(server: ServerBinary, count: usize) -> Result<Vec<String>> {
-    let bare = Bare::start(&server)?;
-    let cameras = "file = \"../cameras.toml\"\nsettle = \"2s\"".to_owned();
-    let settings = Settings { relaying: vec!["dist-2"], cameras, ..Settings::default() };
-    let lab = Lab::builder().distribution(2).settings(settings).server(server).start().await?;
-    let owner = lab.of_role(Role::Ingestion).next().context("there is one")?;
-    let ours = OddCamera::start(owner.server.at.rtsp, "cam", Habit::None).await?;
-    let of_bare = wait_for("the servers without a fleet", PATIENCE, async || {
-        OddCamera::start(bare.ingestion, "cam", Habit::None).await
-    })
-    .await?;
-    lab.wait_owned("cam", &owner.id, PATIENCE).await?;
-    // To the fleet the server without one is a camera: it hangs up when its own does.
-    let entry = format!("[[camera]]\nname = \"pulled\"\nurl = \"rtsp://{}/cam\"\n", bare.ingestion);
-    std::fs::write(lab.folder().join("cameras.toml"), entry)?;
-    lab.wait_owned("pulled", &owner.id, PATIENCE).await?;
-    let plain = |at: SocketAddr, stream: &str| -> SoFar {
-        let reader = ReconnectingReader::start(&format!("rtsp://{at}/{stream}"));
-        Box::new(move || reader.so_far())
-    };
-    let mut readers = vec![(String::new(), plain(bare.distribution, "cam"), &of_bare, RESTARTED_WITHIN)];
-    // A node that is redirected shows nothing before the second keyframe: see `use_absolute_timestamp` of its MediaMTX.
-    for (id, does, within) in
-        [("dist-1", "is redirected", RESTARTED_WITHIN + KEYFRAMES), ("dist-2", "relays", RESTARTED_WITHIN)]
-    {
-        let at = lab.node(&NodeId::new(id)?)?.server.at.rtsp;
-        readers.push((format!("plain readers at a node that {does}"), plain(at, "cam"), &ours, within));
-        let of_pulled = format!("plain readers of a pulled camera at a node that {does}");
-        readers.push((of_pulled, plain(at, "pulled"), &of_bare, within));
-        let (url, config) = (format!("rtsp://{at}"), lab.worker_config(&format!("w-{id}"), "cam"));
-        let worker = Worker::open(StreamConfig { url, recordings: false, ..config }).await?;
-        let so_far: SoFar = Box::new(move || worker.so_far());
-        readers.push((format!("workers without recordings at a node that {does}"), so_far, &ours, within));
-    }
-    let mut longest = vec![0.0_f64; readers.len()];
-    for number in 0..=count {
-        let restarted = Instant::now();
-        if number > 0 {
-            ours.restart();
-            of_bare.restart();
-        }
-        let mut took = vec![None; readers.len()];
-        wait_for("all readers to have frames again", PATIENCE, async || -> Result<()> {
-            for (took, (_, so_far, camera, _)) in took.iter_mut().zip(&readers) {
-                let (sent, got) = (camera.sent.pictures(), so_far());
-                let last = sent.iter().filter(|frame| frame.at > restarted + MARGIN).map(|frame| frame.hash);
-                let new: HashSet<u64> = last.collect();
-                if took.is_none() && got.iter().rev().take(FRAMES).any(|frame| new.contains(&frame.hash)) {
-                    *took = Some(again(&sent, &got, restarted));
-                }
-            }
-            ensure!(took.iter().all(Option::is_some), "{took:?}");
-            Ok(())
-        })
-        .await?;
-        // The first time they were opened.
-        if number > 0 {
-            let took: Vec<f64> = took.into_iter().map(Option::unwrap_or_default).collect();
-            eprintln!("restart {number} of {count}: {took:.2?}");
-            longest.iter_mut().zip(took).for_each(|(longest, took)| *longest = longest.max(took));
-        }
-        tokio::time::sleep(Duration::from_secs(2)).await;
-    }
-    let missed = longest.iter().zip(&readers).skip(1).map(|(seconds, (who, .., within))| {
-        let what = format!("longest without frames, {count} restarts of a camera in 0.2 s: {who}");
-        let peer = ("plain readers of MediaMTX that pulls from MediaMTX, without a fleet", longest[0]);
-        judge(what, *seconds, within + KEYFRAMES, peer)
-    });
-    Ok(missed.flatten().collect())
 }

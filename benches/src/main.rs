@@ -5,6 +5,7 @@
 
 mod agent_cost;
 mod amplification;
+mod camera_restarts;
 mod crashes;
 mod cycles;
 mod detection;
@@ -24,6 +25,7 @@ mod planning;
 mod python;
 mod relay;
 mod settings;
+mod starved;
 mod stitch;
 mod tls;
 mod viewers;
@@ -38,6 +40,7 @@ fn main() -> Result<()> {
     match name {
         "agent_cost" => agent_cost::run(),
         "amplification" => amplification::run(),
+        "camera_restarts" => camera_restarts::run(),
         "crashes" => crashes::run(),
         "cycles" => cycles::run(),
         "detection" => detection::run(rest),
@@ -59,6 +62,7 @@ fn main() -> Result<()> {
         "python" => python::run(rest),
         "relay" => relay::run(),
         "settings" => settings::run(),
+        "starved" => starved::run(),
         "stitch" => stitch::run(),
         "tls" => tls::run(),
         "viewers" => viewers::run(),

@@ -11,11 +11,6 @@ if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
 fi
 
-# These count frames, or wait for timers, and take a third of two cores: the rows run side by side. What computes the same on any
-# machine takes the time that they leave. All others have the machine for themselves.
-waiting=("last_hop" "outage cycles failover load_step")
-computing="placement zones amplification frontier"
-
 results=$(mktemp -d)
 trap 'rm -r "$results"' EXIT
 
@@ -31,11 +26,17 @@ run() {
     done
 }
 
-for row in "${waiting[@]}"; do
-    run 0 "$row" &
-done
-run 19 "$computing"
+# These count frames, or wait for timers: they run side by side. What computes the same on any machine takes the time that they leave.
+run 0 last_hop &
+run 0 odd_cameras &
+run 0 "drains outage cycles failover load_step" &
+run 19 "placement zones amplification frontier"
 wait
+run 0 camera_restarts &
+run 0 crashes &
+run 0 detection
+wait
+# All others have the machine for themselves.
 run 0 "${names[*]}"
 
 {

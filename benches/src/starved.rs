@@ -1,0 +1,53 @@
+//! The agents of [`crate::detection`] on a machine that is starved on purpose: a crash is noticed, and nobody who lives is taken for dead.
+//!
+//! `MTXFLEET_BENCH_CRASHES` sets how many SIGKILLs, and how many stalls (5), `MTXFLEET_BENCH_NODES` how many agents (30).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::detection::swarm::Crash;
+use crate::detection::{AT_REST, NODES, Run};
+use crate::figure::number;
+
+const SUSPECTED_WITHIN: Duration = Duration::from_secs(60);
+
+pub fn run() -> Result<()> {
+    let (count, nodes) = (number("MTXFLEET_BENCH_CRASHES", 5)?, number("MTXFLEET_BENCH_NODES", NODES)?);
+    let mut missed = Vec::new();
+    let mut run = Run::start(nodes, 0, "two busy threads a core beside it", &mut missed)?;
+    let busy = Busy::start();
+    run.crash(Crash::Kill, "SIGKILL", count, SUSPECTED_WITHIN, false, None)?;
+    run.stall(count)?;
+    run.rest(AT_REST);
+    drop(busy);
+    run.end();
+    ensure!(missed.is_empty(), "{}", missed.join("\n"));
+    Ok(())
+}
+
+/// Threads that want all of the processor, until dropped.
+struct Busy(Arc<AtomicBool>);
+
+impl Busy {
+    fn start() -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
+        for _ in 0..2 * std::thread::available_parallelism().map_or(1, usize::from) {
+            let stop = Arc::clone(&stop);
+            std::thread::spawn(move || {
+                while !stop.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            });
+        }
+        Self(stop)
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
