@@ -493,6 +493,7 @@ impl Assembly {
         if let Some(splice) = &mut self.splice {
             splice.caught_up();
         }
+        self.give();
     }
 
     /// The recording gives nothing for a moment: live frames wait for it from now on.

@@ -82,8 +82,10 @@ struct Filling<T> {
     abandoned: bool,
     /// A recording has what is missing, and the live frames that wait for it as well.
     promised: bool,
-    /// The recording has given all that there is so far.
-    at_end: bool,
+    /// The recording has given all that there is so far: so many frames, when that was last said.
+    at_end: Option<u64>,
+    /// That was just now, and they were more than the time before: the last ones are of now, whatever clocks say.
+    is_of_now: bool,
     /// Live frames are dropped as they come.
     lets_go: bool,
     /// What the stitch said of those.
@@ -288,14 +290,19 @@ impl<T> Splice<T> {
     /// Live frames wait for the recording again.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.lets_go, filling.promised) = (false, false);
+            (filling.lets_go, filling.promised, filling.is_of_now) = (false, false, false);
         }
     }
 
     /// The recording has given all that there is so far: live frames are found in it soon, or never.
     pub(crate) fn caught_up(&mut self) {
         self.hold_live();
-        self.filling.iter_mut().for_each(|filling| filling.at_end = true);
+        let Some(filling) = &mut self.filling else { return };
+        let given = filling.frames + filling.ahead.len() as u64;
+        filling.is_of_now = filling.at_end.replace(given).is_some_and(|before| before < given);
+        if filling.is_of_now {
+            self.join();
+        }
     }
 
     /// No recording will give what is missing: it is told, and live frames go on.
@@ -347,7 +354,8 @@ impl<T> Filling<T> {
             met: false,
             abandoned: false,
             promised: false,
-            at_end: false,
+            at_end: None,
+            is_of_now: false,
             lets_go: false,
             let_go: Undecided::default(),
             take: None,

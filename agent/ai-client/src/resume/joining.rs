@@ -115,7 +115,7 @@ impl<T> Splice<T> {
 
     /// Only pictures count that came once in all that is remembered, and that has to reach back further than the clocks are apart: of a
     /// scene that repeats, the same pictures would have come at that distance before. All that is kept does where the recording is read to
-    /// its end: before, live frames may equal those of the last time around.
+    /// its end: before, live frames may equal those of the last time around. One that is read as it is written needs no clocks.
     fn against_clocks(&self, ours: &[Mark], theirs: &[Mark], clocks: Clocks) -> Option<Offset> {
         let many = self.at_most_all(MANY);
         if theirs.len() < many {
@@ -127,8 +127,11 @@ impl<T> Splice<T> {
         let once: Vec<Mark> = theirs.iter().filter(|mark| often.get(&mark.hash) == Some(&1)).copied().collect();
         let found = offset(ours, &once, clocks, self.rounding).filter(|found| found.telling >= many)?;
         let apart = found.ticks.abs_diff(clocks.expected) / steps::usual(&self.tail).max(1) as u64;
-        let is_at_end = self.filling.as_ref().is_some_and(|filling| filling.at_end);
-        let most = if is_at_end { PICTURES as u64 } else { u64::MAX };
+        let most = match self.filling.as_ref()? {
+            Filling { is_of_now: true, .. } => (TAIL + LOOK_AHEAD) as u64,
+            Filling { at_end: Some(_), .. } => PICTURES as u64,
+            _ => u64::MAX,
+        };
         let needed = apart.saturating_add((TAIL + LOOK_AHEAD) as u64).min(most);
         (self.pictures.len() as u64 >= needed).then_some(found)
     }

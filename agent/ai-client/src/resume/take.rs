@@ -21,7 +21,7 @@ impl<T> Splice<T> {
             let wanted = filling.number == entry.filling;
             filling.by_clock |= wanted && entry.by_clock;
             filling.promised |= wanted;
-            filling.at_end = false;
+            (filling.at_end, filling.is_of_now) = (None, false);
             filling.take = wanted.then(|| Take { entry, steps: Steps::default(), decodable: false });
         }
     }
@@ -45,7 +45,7 @@ impl<T> Splice<T> {
             return;
         }
         let missing = std::mem::take(&mut take.entry.after_hole) || take.steps.show_hole(&self.tail);
-        filling.fresh_decoder = false;
+        (filling.fresh_decoder, filling.is_of_now) = (false, false);
         filling.ahead.push_back(Located { known, missing, wall: unit.wall, frame: unit.frame });
         self.join();
     }

@@ -192,6 +192,22 @@ fn a_clock_that_is_seconds_or_hours_off_keeps_nobody_from_live_while_pictures_di
 }
 
 #[test]
+fn a_worker_that_starts_again_is_live_once_the_recording_grows_at_its_end_however_far_the_clocks_are_apart() {
+    let mut splice = Line::new(0, 90_000);
+    splice.resume((36..100).map(known));
+    let late = |n| Live { wall: wall(n) + Duration::from_secs(5), ..live(n, 123_456) };
+    (130..160).for_each(|n| splice.live(late(n)));
+    take(&mut splice, 75..150, false);
+    // One that has ended may have done so long ago, at these pictures of a clip that is played again and again.
+    splice.caught_up();
+    splice.caught_up();
+    assert!(splice.is_filling());
+    (150..156).for_each(|n| splice.recorded(recorded(n)));
+    splice.caught_up();
+    assert_eq!((drained(&mut splice), splice.is_filling()), (frames(100..160), false));
+}
+
+#[test]
 fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
     // Five seconds of pictures at a time, or each when it is taken. After the switch clocks are 3 s apart.
     for (at_once, expected) in [(125, 320), (1, 300)] {

@@ -61,7 +61,7 @@ async fn two_agents() -> (Api, Api) {
     let mut with_server = tokens();
     with_server.playback.server = Some(playback_server().await);
     let ingestion = api_with(with_server, Limits::default()).await;
-    let mut without = tokens();
+    let without = tokens();
     // It knows no worker's token: what it shows is an agent's.
     without.playback.agent_login.before.send_replace(None);
     let distribution = api_with(without, Limits::default()).await;
