@@ -29,12 +29,11 @@ use crate::figure::{Figure, number};
 
 const CRASHES: usize = 50;
 const WITHIN: Duration = Duration::from_secs(90);
-const BURST: Duration = Duration::from_secs(5);
 
 const HABITS: [(&str, Habit); 7] = [
     ("a clock 16 % slow", Habit::Clock(3_024)),
     ("a clock 25 % fast", Habit::Clock(4_500)),
-    ("bursts of 5 s", Habit::Bursts(BURST)),
+    ("bursts of 5 s", Habit::Bursts(Duration::from_secs(5))),
     ("every 50th timestamp 3 h off", Habit::OddStamps),
     ("a still scene", Habit::StillScene),
     ("packets of 4 kB", Habit::LongPackets),
@@ -49,6 +48,10 @@ const AT_REST: usize = 130;
 /// A frame that comes so much later than usual is not live. Once [`AT_REST`] others have come in a row, it is the machine's doing.
 const LATE: Duration = Duration::from_millis(500);
 const LIVE_WITHIN: Duration = Duration::from_secs(5);
+
+/// MediaMTX's recorder fails at an odd stamp and at a clock that has drifted, and pauses for so long. Only its next recording tells a
+/// worker that none has what it lacks.
+const RECORDER_PAUSES: Duration = Duration::from_secs(2);
 
 /// A frame may be on its way for so long when reading ends.
 const IN_FLIGHT: Duration = Duration::from_secs(3);
@@ -448,7 +451,11 @@ impl Subject {
     /// Prints how long it took from the first recorded frame to live ones, and judges it. One that `failed` never had any.
     fn is_late(&self, took: Duration, failed: bool, what: &str) -> bool {
         let took = if failed { WITHIN } else { took };
-        let most = if self.what.starts_with("bursts") { LIVE_WITHIN + BURST } else { LIVE_WITHIN };
+        let most = match self.habit() {
+            Some(Habit::Bursts(pause)) => LIVE_WITHIN + pause,
+            Some(Habit::OddStamps | Habit::Clock(_)) => LIVE_WITHIN + RECORDER_PAUSES,
+            _ => LIVE_WITHIN,
+        };
         let goal = format!("at most {}", most.as_secs());
         Figure::new(format!("longest from the first recorded frame until live: {what}"), took.as_secs_f64(), "s", goal)
             .print();
@@ -456,6 +463,10 @@ impl Subject {
     }
 
     fn is_still(&self) -> bool {
-        HABITS.iter().any(|(what, habit)| *what == self.what && *habit == Habit::StillScene)
+        self.habit() == Some(Habit::StillScene)
+    }
+
+    fn habit(&self) -> Option<Habit> {
+        HABITS.iter().find(|(what, _)| *what == self.what).map(|(_, habit)| *habit)
     }
 }

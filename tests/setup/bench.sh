@@ -11,14 +11,19 @@ if [ ${#names[@]} -eq 0 ]; then
     mapfile -t names < <(sed -n 's/^        "\(.*\)" => .*/\1/p' benches/src/main.rs)
 fi
 
+# These count frames, or wait for timers, and take half of two cores: the rows run side by side. What computes the same on any
+# machine takes the time that they leave. All others have the machine for themselves, before them.
+waiting=("last_hop" "odd_cameras" "drains outage cycles failover load_step" "crashes detection camera_restarts")
+computing="placement zones amplification frontier"
+
 results=$(mktemp -d)
 trap 'rm -r "$results"' EXIT
 
-# run NICENESS NAMES: those of them that are wanted and have not run, one after the other.
+# run NICENESS NAMES: those of them that are wanted, one after the other.
 run() {
     local name began
     for name in $2; do
-        [[ " ${names[*]} " == *" $name "* && ! -e $results/$name.json ]] || continue
+        [[ " ${names[*]} " == *" $name "* ]] || continue
         began=$SECONDS
         nice -n "$1" "$target/release/mtxfleet-bench" "$name" 2>&1 >"$results/$name.json" | sed -u "s/^/$name: /" >&2 ||
             echo "$name" >>"$results/failed"
@@ -26,18 +31,14 @@ run() {
     done
 }
 
-# These count frames, or wait for timers: they run side by side. What computes the same on any machine takes the time that they leave.
-run 0 last_hop &
-run 0 odd_cameras &
-run 0 "drains outage cycles failover load_step" &
-run 19 "placement zones amplification frontier"
+for name in "${names[@]}"; do
+    [[ " ${waiting[*]} $computing " == *" $name "* ]] || run 0 "$name"
+done
+for row in "${waiting[@]}"; do
+    run 0 "$row" &
+done
+run 19 "$computing"
 wait
-run 0 camera_restarts &
-run 0 crashes &
-run 0 detection
-wait
-# All others have the machine for themselves.
-run 0 "${names[*]}"
 
 {
     echo '['
