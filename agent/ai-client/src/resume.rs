@@ -109,6 +109,8 @@ pub(crate) struct Splice<T> {
     shift: i64,
     /// Times of the last live frames, before that is added, and when they came.
     came: VecDeque<(i64, Duration)>,
+    /// No leg has delivered since the last one was lost.
+    is_without_legs: bool,
     filling: Option<Filling<T>>,
     /// Places where frames were missing, so far.
     fillings: u64,
@@ -149,6 +151,7 @@ impl<T> Splice<T> {
             pictures: VecDeque::new(),
             shift: 0,
             came: VecDeque::new(),
+            is_without_legs: false,
             filling: None,
             fillings: 0,
             held: VecDeque::new(),
@@ -212,6 +215,7 @@ impl<T> Splice<T> {
 
     /// No leg delivers.
     pub(crate) fn lost_legs(&mut self) {
+        self.is_without_legs = true;
         match self.filling.take_if(|filling| filling.met) {
             // Live frames were on their way to where the recording has got. Now that goes on.
             Some(Filling { gap, frames, let_go, .. }) => {
@@ -224,6 +228,14 @@ impl<T> Splice<T> {
                 self.begin_filling(|number| Filling::new(number, None));
             }
             None => {}
+        }
+    }
+
+    /// After the recording has got further. Where it has come to frames of a leg that is lost by now, it is followed on behind them.
+    fn go_on(&mut self) {
+        self.join();
+        if self.is_without_legs {
+            self.lost_legs();
         }
     }
 
@@ -245,6 +257,7 @@ impl<T> Splice<T> {
 
     /// The next live frame.
     pub(crate) fn live(&mut self, live: Live<T>) {
+        self.is_without_legs = false;
         self.came.push_back((live.time, live.received));
         if self.came.len() > COMPARED {
             self.came.pop_front();
@@ -301,7 +314,7 @@ impl<T> Splice<T> {
         let given = filling.frames + filling.ahead.len() as u64;
         filling.is_of_now = filling.at_end.replace(given).is_some_and(|before| before < given);
         if filling.is_of_now {
-            self.join();
+            self.go_on();
         }
     }
 

@@ -47,7 +47,7 @@ impl<T> Splice<T> {
         let missing = std::mem::take(&mut take.entry.after_hole) || take.steps.show_hole(&self.tail);
         (filling.fresh_decoder, filling.is_of_now) = (false, false);
         filling.ahead.push_back(Located { known, missing, wall: unit.wall, frame: unit.frame });
-        self.join();
+        self.go_on();
     }
 }
 

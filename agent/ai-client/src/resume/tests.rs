@@ -438,6 +438,22 @@ fn live_frames_that_have_another_gap_before_they_are_level_with_the_recording_ar
 }
 
 #[test]
+fn a_leg_that_is_lost_before_the_recording_has_come_to_its_frames_leaves_that_to_go_on_behind_them() {
+    let mut splice = after(100);
+    splice.lost_legs();
+    splice.gap(gap(99, 125, DiscontinuityKind::Lost));
+    (125..128).for_each(|n| splice.live(live(n, 0)));
+    splice.lost_legs();
+    take(&mut splice, 80..130, false);
+    assert_eq!(drained(&mut splice), frames(100..128));
+    take(&mut splice, 120..160, false);
+    assert_eq!(drained(&mut splice), frames(128..160), "nobody waits for a leg");
+    splice.gap(gap(127, 155, DiscontinuityKind::Lost));
+    (155..180).for_each(|n| splice.live(live(n, 0)));
+    assert_eq!((drained(&mut splice), splice.is_filling()), (frames(160..180), false));
+}
+
+#[test]
 fn legs_that_are_lost_while_live_is_behind_the_recording_leave_that_to_go_on() {
     // The recording has got to 130, live to 110, and goes on there or at 150.
     for from in [110, 150] {
