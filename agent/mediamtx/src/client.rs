@@ -19,9 +19,6 @@ use super::Credentials;
 /// A page of 1,000 sessions takes about 1 MiB (v1.20.1).
 const MAX_BODY: usize = 16 * 1024 * 1024;
 
-/// The body's buffer is given back when it grew beyond this, so that one big listing does not stay in memory.
-const KEPT_BODY: usize = 1024 * 1024;
-
 /// hyper's own read buffer, which else grows to 400 KiB.
 const READ_BUFFER: usize = 64 * 1024;
 
@@ -56,6 +53,7 @@ pub(super) struct Client {
     connection: Option<Connection>,
     /// Made so far.
     connections: u64,
+    /// As large as the largest answer, which comes again within a minute: new memory for it costs more than reading it.
     body: Vec<u8>,
 }
 
@@ -207,9 +205,6 @@ impl Client {
 
     async fn read_body(&mut self, response: Response<Incoming>) -> Result<(), ServerProblem> {
         self.body.clear();
-        if self.body.capacity() > KEPT_BODY {
-            self.body = Vec::new();
-        }
         let mut incoming = response.into_body();
         while let Some(frame) = incoming.frame().await {
             let frame = frame.map_err(|e| self.away(&e))?;
