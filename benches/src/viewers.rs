@@ -105,7 +105,6 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
     const CAMERAS: usize = 10;
     let cameras = cameras(node, "large", CAMERAS, Habit::LargePictures).await?;
     for (each, goal) in VIEWERS {
-        // New ones: these say nothing, and MediaMTX ends a session that is silent for a minute.
         let mut all = Vec::new();
         for balancer in &pair.balancers {
             all.extend(viewers(balancer.live, "large", CAMERAS, each).await?);

@@ -16,6 +16,10 @@ use tokio::task::JoinSet;
 
 use super::cameras::{BITRATE, read_message};
 
+/// An empty receiver report of RTCP on the second channel: MediaMTX ends a session that is silent for a minute.
+const REPORT: &[u8] = b"$\x01\x00\x08\x80\xc9\x00\x01\x00\x00\x00\x01";
+const REPORT_EVERY: Duration = Duration::from_secs(30);
+
 /// Dropping it closes their connections.
 pub struct Readers {
     /// Bytes so far, of each.
@@ -156,10 +160,20 @@ fn header(answer: &str, name: &str) -> Option<String> {
     answer.lines().find_map(named)
 }
 
-async fn drain(mut socket: Socket, count: Arc<AtomicU64>) {
-    let mut bytes = vec![0; 64 * 1024];
-    // A connection that ends is found by its count.
-    while let Ok(read @ 1..) = socket.read(&mut bytes).await {
-        count.fetch_add(read as u64, Relaxed);
-    }
+/// A connection that ends is found by its count.
+async fn drain(socket: Socket, count: Arc<AtomicU64>) {
+    let (mut from, mut to) = tokio::io::split(socket);
+    let read = async {
+        let mut bytes = vec![0; 64 * 1024];
+        while let Ok(read @ 1..) = from.read(&mut bytes).await {
+            count.fetch_add(read as u64, Relaxed);
+        }
+    };
+    let report = async {
+        tokio::time::sleep(REPORT_EVERY).await;
+        while to.write_all(REPORT).await.is_ok() && to.flush().await.is_ok() {
+            tokio::time::sleep(REPORT_EVERY).await;
+        }
+    };
+    tokio::select! { () = read => {}, () = report => {} }
 }
