@@ -151,6 +151,8 @@ impl Log {
         let before = std::mem::replace(&mut self.need, need);
         if before.filling != self.need.filling {
             (self.reading, self.progress, self.searches) = (None, now, 0);
+            // The new place may lie in a piece that was looked into for the old one.
+            self.candidates.iter_mut().for_each(|known| (known.looked, known.tries, known.behind) = (false, 0, None));
             self.search();
         } else if self.need.waits && !before.waits && now.saturating_sub(self.progress) >= OVER_AFTER {
             // The camera is back, maybe elsewhere: everybody is asked next.

@@ -424,6 +424,16 @@ fn a_piece_that_could_not_be_looked_into_is_tried_again_before_anything_behind_i
 }
 
 #[test]
+fn a_second_loss_is_made_up_for_from_a_piece_that_has_ended_while_the_first_one_waited() {
+    // The first segment ends with frame 749.
+    for again in [741..745, 741..900] {
+        let mut world = World { fails: 10, again: again.clone(), ..one_node(PLAIN) };
+        let got = world.run(735, 738, FRAMES, false);
+        world.check(&got, 735, &format!("{again:?}"));
+    }
+}
+
+#[test]
 fn an_answer_that_breaks_off_or_finds_no_room_skips_nothing_of_what_is_read() {
     // Its recording has a hole after each odd stamp, behind which it could go on.
     for (breaks_every, busy_every) in [(3, usize::MAX), (usize::MAX, 3), (5, 7)] {
