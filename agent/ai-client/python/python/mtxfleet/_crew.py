@@ -37,6 +37,9 @@ _BEGINS_BEFORE = 0.5
 #: Seconds before pictures are wanted in which a thread's last round through its cameras begins.
 _LAST_ROUND = 0.01
 
+#: Seconds between two rounds at most, from then on. Frames that wait much longer are passed over.
+_LONGEST_PAUSE = 0.2
+
 #: Of the time until pictures are wanted, a thread keeps so many times the share that it is busy for catching up.
 _CATCHES_UP = 1.5
 
@@ -238,37 +241,37 @@ class Crew:
 
     def _decode(self, nth: int, hands: int) -> None:
         # The share of the last second or so in which this thread decoded, as of the end of its last round.
-        busy, ended = 0.0, time.monotonic()
+        busy, ended, has_more = 0.0, time.monotonic(), False
+
+        def early() -> float:
+            """Seconds until the next round, so that it finds many frames. A busy thread takes longer to catch up with a pause."""
+            pause = max(0.0, self._expected - ended) * (1 - _CATCHES_UP * busy) - _LAST_ROUND
+            paused = ended + (0.0 if has_more else min(pause, _LONGEST_PAUSE))
+            return max(paused, self._expected - _BEGINS_BEFORE) - time.monotonic()
+
         while not self._over.is_set():
-            now = time.monotonic()
-            if (early := self._expected - _BEGINS_BEFORE - now) > 0:
+            if (left := early()) > 0:
                 self._behind.add(nth)
-                self._turn.wait(min(early, _A_MOMENT))
+                self._turn.wait(min(left, _LONGEST_PAUSE))
                 continue
             # As much as the next batch takes, so that it is there in time.
             room = max(2, self._batch // max(1, len(self.cameras)))
             mine = [camera for camera in self.cameras if camera.number % hands == nth]
-            open_ones = [camera for camera in mine if camera.source(now, room)]
+            open_ones = [camera for camera in mine if camera.source(time.monotonic(), room)]
             if not open_ones:
                 self._level(nth)
                 self._turn.wait(_A_MOMENT)
             elif not wait_any([camera.stream._source for camera in open_ones], _A_MOMENT, self._newest):
                 self._level(nth)
-            else:
+            elif early() <= 0:
                 began = time.monotonic()
-                has_more = sum(camera.decode(room, self._news) for camera in open_ones)
+                has_more = sum(camera.decode(room, self._news) for camera in open_ones) > 0
                 before, ended = ended, time.monotonic()
                 busy = busy * math.exp(before - ended) + ended - began
                 if has_more:
                     self._behind.add(nth)
-                    continue
-                self._level(nth)
-                # So that a round finds many frames. The busier a thread is, the longer it takes to catch up with a pause.
-                left = max(0.0, self._expected - ended) * (1 - _CATCHES_UP * busy) - _LAST_ROUND
-                if left > 0:
-                    self._behind.add(nth)
-                    self._turn.wait(min(left, _A_MOMENT))
-                else:
+                elif early() <= 0:
+                    self._level(nth)
                     time.sleep(0.0002 * len(mine))
 
     def _level(self, nth: int) -> None:
