@@ -36,6 +36,8 @@ for name in "${names[@]}"; do
 done
 for row in "${waiting[@]}"; do
     run 0 "$row" &
+    # A fleet that starts takes both cores for a moment.
+    [ ${#names[@]} -eq 1 ] || sleep 10
 done
 run 19 "$computing"
 wait

@@ -84,6 +84,7 @@ impl CameraKind {
             ],
             // RTP has room for the standard's own tables only.
             Self::Mjpeg => &["-c:v", "mjpeg", "-huffman", "default", "-q:v", "8"],
+            // Threads of a pool lower their own priority, and fall behind on a busy machine.
             Self::H265 | Self::H265WithG711 => &[
                 "-c:v",
                 "libx265",
@@ -92,7 +93,7 @@ impl CameraKind {
                 "-tune",
                 "zerolatency",
                 "-x265-params",
-                "log-level=error:pools=1:frame-threads=1:repeat-headers=1:scenecut=0",
+                "log-level=error:pools=none:frame-threads=1:repeat-headers=1:scenecut=0",
             ],
         }
     }
