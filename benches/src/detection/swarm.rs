@@ -275,6 +275,7 @@ pub fn memberlist() -> Result<PathBuf, String> {
         std::fs::copy(source.join(file), folder.join(file)).map_err(|error| format!("{file}: {error}"))?;
     }
     run(Command::new("go").args(["mod", "tidy"]).current_dir(&folder))?;
-    run(Command::new("go").args(["build", "-o", "memberlist-bench", "."]).current_dir(&folder))?;
+    // Other benches may run beside it.
+    run(Command::new("nice").args(["-n", "19", "go", "build", "-o", "memberlist-bench", "."]).current_dir(&folder))?;
     Ok(folder.join("memberlist-bench"))
 }
