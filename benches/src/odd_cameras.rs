@@ -49,8 +49,7 @@ const AT_REST: usize = 130;
 const LATE: Duration = Duration::from_millis(500);
 const LIVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// MediaMTX's recorder fails at an odd stamp and at a clock that has drifted, and pauses for so long. Only its next recording tells a
-/// worker that none has what it lacks.
+/// MediaMTX's recorder fails at an odd stamp, and pauses for so long. Only its next recording tells a worker that none has what it lacks.
 const RECORDER_PAUSES: Duration = Duration::from_secs(2);
 
 /// A frame may be on its way for so long when reading ends.
@@ -453,7 +452,7 @@ impl Subject {
         let took = if failed { WITHIN } else { took };
         let most = match self.habit() {
             Some(Habit::Bursts(pause)) => LIVE_WITHIN + pause,
-            Some(Habit::OddStamps | Habit::Clock(_)) => LIVE_WITHIN + RECORDER_PAUSES,
+            Some(Habit::OddStamps) => LIVE_WITHIN + RECORDER_PAUSES,
             _ => LIVE_WITHIN,
         };
         let goal = format!("at most {}", most.as_secs());
