@@ -14,7 +14,7 @@
 //! | [`logs`] | where logs outlive their machine |
 //! | [`secrets`] | what a machine's first boot needs, and user data must not hold |
 //! | [`storage`] | objects by S3's protocol, anybody's |
-//! | [`trouble`] | what an error of AWS means |
+//! | [`errors`] | what an error of AWS means |
 //!
 //! No call is repeated here, and none lasts longer than [`mtxfleet_leader::cloud::CALL_WITHIN`]: whoever asks asks again.
 

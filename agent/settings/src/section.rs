@@ -27,7 +27,7 @@ pub struct Reader<'a> {
     /// Whether files with secrets are read that lie elsewhere.
     is_confined: bool,
     errors: RefCell<Vec<ConfigError>>,
-    /// Only for [`reference`].
+    /// Only for [`reference()`].
     reference: Option<RefCell<Reference>>,
     values: RefCell<Values>,
 }
