@@ -1,6 +1,6 @@
 //! What gossip has sent, received and refused, for `/metrics`.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use tokio::sync::SetOnce;
 
@@ -71,6 +71,10 @@ pub struct GossipCounters {
     pub(super) handshakes: AtomicU64,
     /// Handshakes that are to begin whatever the size of the fleet, since their news cannot wait.
     pub(super) to_tell: AtomicU64,
+    /// As the pace of the last look says.
+    pub(super) left_out: AtomicU64,
+    /// This node has set more than figures since the last look.
+    pub(super) has_news: AtomicBool,
     pub(super) doubts: AtomicU64,
     pub(super) opened_with_old_key: AtomicU64,
     pub(super) send_failures: AtomicU64,
@@ -124,7 +128,7 @@ pub struct GossipFigures {
     pub bytes_in: u64,
     pub datagrams_out: u64,
     pub bytes_out: u64,
-    /// Questions and answers sent beside gossip, about nodes that were not heard for a while.
+    /// Questions and answers sent beside gossip, about whether a node lives.
     pub probes: u64,
     /// Times that this node asked all others about one that did not answer it.
     pub doubts: u64,

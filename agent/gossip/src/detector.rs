@@ -14,8 +14,9 @@ use std::time::Duration;
 use mtxfleet_leader::random::Random;
 use mtxfleet_wire::NodeId;
 
+use super::pace::Pace;
 use super::probe::{Nonce, Probe, Received, Subject};
-use super::silence::{Act, Silence};
+use super::silence::{Act, Silence, quiet_looks};
 
 /// How often the others are looked at.
 pub const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -57,9 +58,18 @@ struct Watched {
     look: u64,
 }
 
+impl Watched {
+    const fn is_live(&self) -> bool {
+        self.silence.alive() && !self.heard.left
+    }
+}
+
 pub struct Detector {
     me: Subject,
-    round: Duration,
+    quiet_at: u32,
+    pub pace: Pace,
+    /// The peer that this node keeps asking while the fleet rests.
+    next: Option<NodeId>,
     /// Of a random start, so that nobody who does not read this process can guess what comes.
     random: Random,
     watched: BTreeMap<NodeId, Watched>,
@@ -81,7 +91,9 @@ impl Detector {
     pub fn new(me: Subject, round: Duration, random: u64) -> Self {
         Self {
             me,
-            round,
+            quiet_at: quiet_looks(round),
+            pace: Pace::new(quiet_looks(round)),
+            next: None,
             random: Random::new(random),
             watched: BTreeMap::new(),
             looks: 0,
@@ -110,13 +122,19 @@ impl Detector {
         if self.counts {
             self.since_counted = Duration::ZERO;
         }
+        if self.somebody_fell_silent() {
+            self.pace.wake();
+        }
+        let live = || self.watched.iter().filter(|(_, watched)| watched.is_live()).map(|(node, _)| node);
+        self.pace.look(live().count());
+        self.next = live().find(|node| **node > self.me.node).or_else(|| live().next()).cloned();
     }
 
     /// What is known of one peer at this look. True: it fell silent, or is back, or has started anew.
     pub fn see(&mut self, node: &NodeId, heard: Heard) -> bool {
         let is_same = |known: &Heard| known.generation == heard.generation && known.address == heard.address;
         if !self.watched.get(node).is_some_and(|watched| is_same(&watched.heard)) {
-            let mut silence = Silence::new(self.round.as_millis() as u64, LOOK_EVERY.as_millis() as u64);
+            let mut silence = Silence::new(self.quiet_at);
             let old = self.watched.remove(node);
             // A later start than the one known is later than all that was known: a sign of life.
             if old.as_ref().is_some_and(|old| heard.generation > old.heard.generation) {
@@ -131,7 +149,14 @@ impl Detector {
         let has_risen = heard.heartbeat > watched.heard.heartbeat;
         watched.heard = heard;
         watched.look = self.looks;
-        let act = if has_risen { watched.silence.heartbeat() } else { watched.silence.look(self.counts) };
+        let is_next = self.next.as_ref() == Some(node);
+        let act = if !has_risen {
+            watched.silence.look(self.counts, self.pace.rests() && !is_next)
+        } else if self.pace.are_heartbeats_old() && (is_next || watched.silence.is_in_question()) {
+            watched.silence.old_heartbeat(self.counts)
+        } else {
+            watched.silence.heartbeat()
+        };
         self.acts.extend(act.filter(|_| !heard.left).map(|act| (node.clone(), act)));
         watched.silence.alive() != was
     }
@@ -214,6 +239,9 @@ impl Detector {
         }
         let Some(watched) = self.about(about) else { return };
         let ask = watched.silence.called(asker, nonce);
+        if watched.is_live() {
+            self.pace.wake();
+        }
         self.called += 1;
         if ask {
             self.ping(&about.node);
@@ -237,6 +265,7 @@ impl Detector {
             Act::Ping => self.ping(node),
             Act::Doubt => {
                 self.doubts += 1;
+                self.pace.wake();
                 self.ping(node);
                 let at_most = if self.is_strained { ASKED_AGAIN } else { ASKED_AT_MOST };
                 self.tell(node, at_most, |nonce, about| Probe::Doubt { nonce, about });
@@ -267,7 +296,7 @@ impl Detector {
         let others: Vec<SocketAddr> = self
             .watched
             .iter()
-            .filter(|(other, watched)| *other != node && watched.silence.alive() && !watched.heard.left)
+            .filter(|(other, watched)| *other != node && watched.is_live())
             .map(|(_, watched)| watched.heard.address)
             .collect();
         let start = self.random.next() as usize % others.len().max(1);

@@ -5,7 +5,8 @@
 //! does not authenticate goes no further than `seal`. [`publish`] turns this node's report into chitchat's values,
 //! [`peers`] turns the others' values into [`Peer`]s, of which [`reporting`] tells the node, and [`seeds`] finds the first
 //! nodes to speak to. A node that is not heard for two rounds is asked directly and through others ([`probe`]), as
-//! [`detector`] says, and its silence judged by [`silence`]; the tests in `simulation` run these two on virtual time.
+//! [`detector`] says, and its silence judged by [`silence`]; [`pace`] spares a large fleet most rounds. The tests in `simulation`
+//! run these three on virtual time.
 
 mod codec;
 mod counters;
@@ -13,6 +14,7 @@ mod detector;
 mod fragments;
 #[doc(hidden)]
 pub mod fuzzing;
+mod pace;
 mod peers;
 mod probe;
 mod publish;
@@ -253,7 +255,8 @@ impl Gossip {
             GossipCounters::add(&self.counters.oversize_values, 1);
             GossipError::TooLong { key, bytes }
         })?;
-        set(self.handle.chitchat().lock().await.self_node_state(), key, value);
+        let is_new = set(self.handle.chitchat().lock().await.self_node_state(), key, value);
+        self.counters.has_news.fetch_or(is_new && ![publish::LOAD, publish::DECISIONS].contains(&key), Relaxed);
         Ok(())
     }
 
@@ -266,7 +269,7 @@ impl Gossip {
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
         for (key, value) in publish::STREAMS.iter().zip(shards) {
-            set(state, key, value);
+            self.counters.has_news.fetch_or(set(state, key, value), Relaxed);
         }
         not_whole
     }
@@ -345,13 +348,15 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], GossipError> {
     Ok(bytes)
 }
 
-/// chitchat compares: a value that is the same is not sent again.
-fn set(state: &mut chitchat::NodeState, key: &str, value: Option<String>) {
+/// chitchat compares: a value that is the same is not sent again. True: it is another.
+fn set(state: &mut chitchat::NodeState, key: &str, value: Option<String>) -> bool {
+    let before = state.max_version();
     match value {
         Some(value) => state.set(key, value),
         None if state.contains_key(key) => state.delete(key),
         None => {}
     }
+    state.max_version() != before
 }
 
 fn chitchat_config(settings: &GossipSettings, me: &Sender) -> ChitchatConfig {

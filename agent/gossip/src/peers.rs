@@ -33,7 +33,7 @@ const OVER: u64 = 50;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     None,
-    /// Only figures of a load report.
+    /// Only figures: of a load report, or the rates of streams.
     Figures,
     /// Somebody came, went, fell silent, or changed state, streams, facts or drain.
     Matters,
@@ -128,7 +128,14 @@ impl View {
         let looks = self.looks;
         self.known.retain(|_, known| known.seen_at == looks);
         self.detector.end_look();
-        if self.known.len() < before { Change::Matters } else { change }
+        if self.known.len() < before {
+            change = Change::Matters;
+        }
+        if self.counters.has_news.swap(false, Relaxed) || change == Change::Matters {
+            self.detector.pace.wake();
+        }
+        self.counters.left_out.store(self.detector.pace.left_out(), Relaxed);
+        change
     }
 
     /// All peers that have not left, in order of their ids.
@@ -266,21 +273,27 @@ impl ParsedPeer {
             streams_changed |= shard.read(node, state, key, counters);
         }
         if streams_changed {
-            self.streams = self.shards.iter().filter_map(|shard| shard.value.as_ref()).flatten().cloned().collect();
+            let streams = self.shards.iter().filter_map(|shard| shard.value.as_ref()).flatten().cloned().collect();
+            let before = std::mem::replace(&mut self.streams, streams);
+            matters |= !before.iter().map(without_rate).eq(self.streams.iter().map(without_rate));
         }
-        matters |= streams_changed;
         let words = |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
         let before = words(&self.load.value);
         let figures = self.load.read(node, state, LOAD, counters)
             | self.decisions.read_shared::<DecisionsReport>(node, state, DECISIONS, counters);
         if matters || before != words(&self.load.value) {
             Change::Matters
-        } else if figures {
+        } else if figures || streams_changed {
             Change::Figures
         } else {
             Change::None
         }
     }
+}
+
+/// The rate of some camera changes all the time.
+fn without_rate(stream: &StreamReport) -> (StreamReport, bool) {
+    (StreamReport { bitrate: None, ..stream.clone() }, stream.bitrate.is_some())
 }
 
 impl<T> Default for Slot<T> {

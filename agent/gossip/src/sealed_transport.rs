@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use chitchat::ChitchatMessage;
 use chitchat::transport::{Socket, Transport};
-use chitchat::{ChitchatMessage, Serializable as _};
 use mtxfleet_leader::random::Random;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
@@ -25,10 +25,6 @@ use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
 
 /// After an error of the socket itself (out of memory, say), so that one that stays does not spin.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
-
-/// chitchat begins three handshakes in each round. Half as many spread news a tenth of a second later, and gossip is half of what
-/// an agent costs in a fleet of 30: where the list of nodes is longer than a datagram, every second is left out.
-const LEFT_OUT: u64 = 2;
 
 /// Hands its one socket, bound before, to chitchat.
 pub struct SealedTransport(Mutex<Option<SealedSocket>>);
@@ -76,7 +72,7 @@ pub struct SealedSocket {
     answers: ProbeSender,
     probes: mpsc::Sender<Received>,
     loss: Loss,
-    /// Handshakes of rounds in a large fleet.
+    /// Handshakes of rounds, sent or not.
     begun: u64,
     counters: Arc<GossipCounters>,
     inbound: Box<[u8]>,
@@ -121,14 +117,14 @@ impl SealedSocket {
     }
 
     fn is_left_out(&mut self, message: &ChitchatMessage) -> bool {
-        if !matches!(message, ChitchatMessage::Syn { .. }) || message.serialized_len() <= self.sealer.room() {
+        if !matches!(message, ChitchatMessage::Syn { .. }) {
             return false;
         }
         if self.counters.to_tell.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
             return false;
         }
         self.begun += 1;
-        self.begun.is_multiple_of(LEFT_OUT)
+        !self.begun.is_multiple_of(self.counters.left_out.load(Relaxed) + 1)
     }
 
     /// What the datagram in `inbound` leads to. `Ok(None)`: parts of its message are missing.
@@ -301,24 +297,25 @@ mod tests {
         (SealedSocket::new(Arc::new(udp), me, sealer, opener, codec, probes, Arc::default()), address)
     }
 
-    /// Of ten handshakes that are begun, so many are sent.
-    async fn sent_of_ten(nodes: u64, to_tell: u64) -> u64 {
+    /// Of twelve handshakes that are begun, so many are sent.
+    async fn sent_of_twelve(left_out: u64, to_tell: u64) -> u64 {
         let (mut socket, _) = socket().await;
         let (_other, to) = self::socket().await;
         socket.counters.to_tell.store(to_tell, Relaxed);
+        socket.counters.left_out.store(left_out, Relaxed);
         let mut sent = 0;
-        for _ in 0..10 {
+        for _ in 0..12 {
             let before = socket.counters.datagrams_out.load(Relaxed);
-            socket.send(to, syn(nodes)).await.unwrap();
+            socket.send(to, syn(30)).await.unwrap();
             sent += u64::from(socket.counters.datagrams_out.load(Relaxed) > before);
         }
         sent
     }
 
     #[tokio::test]
-    async fn a_large_fleet_is_spared_every_second_handshake_but_not_what_cannot_wait() {
-        assert_eq!(sent_of_ten(5, 0).await, 10);
-        assert_eq!(sent_of_ten(60, 0).await, 5);
-        assert_eq!(sent_of_ten(60, 10).await, 10);
+    async fn handshakes_are_left_out_as_the_pace_says_but_not_those_that_cannot_wait() {
+        assert_eq!(sent_of_twelve(0, 0).await, 12);
+        assert_eq!(sent_of_twelve(5, 0).await, 2);
+        assert_eq!(sent_of_twelve(5, 12).await, 12);
     }
 }

@@ -15,10 +15,15 @@
 //! Time is counted in looks. When this process itself was held up for a while, it has looked once since, and nobody was
 //! silent for longer than that.
 
+use std::time::Duration;
+
+use super::detector::LOOK_EVERY;
 use super::probe::Nonce;
 
 /// Gossip rounds without a sign of life after which a node is asked.
 const QUIET_ROUNDS: u32 = 2;
+/// So many times as long where another node keeps asking it.
+const PATIENCE: u32 = 5;
 /// Looks after the first ping at which others are asked to help.
 const DOUBT_AT: u32 = 2;
 /// A node that was called by another's doubt leaves the doubting to that one for so many looks.
@@ -27,8 +32,8 @@ const LEAVE_IT: u32 = 6;
 const VERDICT_AFTER: u32 = 3;
 /// Another's verdict is believed after own pings of so many looks.
 const BELIEVE_AFTER: u32 = 2;
-/// Pings and words vouch for a node whose heartbeat has not moved for so many looks (5 s), and not for longer: it
-/// answers, and yet nothing of what it reports arrives.
+/// Pings and words vouch for a node whose heartbeat has not moved for so many looks (5 s; longer with longer rounds), and not for
+/// longer: it answers, and yet nothing of what it reports arrives.
 const VOUCHED_AT_MOST: u32 = 50;
 /// Silent nodes are asked again at this pace: after the verdict, and when they have been silent for [`LONG`].
 const AGAIN: u32 = 5;
@@ -66,13 +71,18 @@ pub struct Silence<A> {
     askers: Vec<(A, Nonce)>,
 }
 
+/// Looks without a sign of life after which a node is asked; `round`: time between two heartbeats.
+#[must_use]
+pub fn quiet_looks(round: Duration) -> u32 {
+    ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
+}
+
 impl<A> Silence<A> {
-    /// `round` and `look` in milliseconds.
+    /// `quiet_at`: see [`quiet_looks`].
     #[must_use]
-    pub fn new(round: u64, look: u64) -> Self {
-        let quiet_at = (round * u64::from(QUIET_ROUNDS)).div_ceil(look.max(1));
+    pub const fn new(quiet_at: u32) -> Self {
         Self {
-            quiet_at: u32::try_from(quiet_at).unwrap_or(u32::MAX).max(2),
+            quiet_at,
             since: None,
             since_heartbeat: 0,
             asked_for: None,
@@ -107,9 +117,15 @@ impl<A> Silence<A> {
         None
     }
 
+    /// A look in which its heartbeat rose, which may be of before it failed.
+    pub fn old_heartbeat(&mut self, counts: bool) -> Option<Act> {
+        self.since_heartbeat = 0;
+        if self.silent { Some(Act::Ping) } else { self.look(counts, false) }
+    }
+
     /// It answered a ping, or somebody says that it did. Whoever wanted to know is returned.
     pub fn vouched(&mut self) -> Vec<(A, Nonce)> {
-        if self.since.is_none() || self.since_heartbeat > VOUCHED_AT_MOST {
+        if self.since.is_none() || self.since_heartbeat > VOUCHED_AT_MOST.max(12 * self.quiet_at) {
             return Vec::new();
         }
         self.is_heard();
@@ -131,9 +147,15 @@ impl<A> Silence<A> {
         self.asked_for.is_some() && !self.silent
     }
 
+    /// It is being asked, or silent.
+    #[must_use]
+    pub const fn is_in_question(&self) -> bool {
+        self.asked_for.is_some()
+    }
+
     /// A look passed without a newer heartbeat. One that does not `count` (this process was held up just before it, or
     /// too many are silent at once to be believed) brings nobody nearer to a verdict.
-    pub fn look(&mut self, counts: bool) -> Option<Act> {
+    pub fn look(&mut self, counts: bool, is_patient: bool) -> Option<Act> {
         if !counts {
             return None;
         }
@@ -145,7 +167,7 @@ impl<A> Silence<A> {
             return self.ask_again(since);
         }
         let Some(asked_for) = &mut self.asked_for else {
-            if since < self.quiet_at {
+            if since < self.quiet_at * if is_patient { PATIENCE } else { 1 } {
                 return None;
             }
             self.asked_for = Some(0);
@@ -214,7 +236,7 @@ mod tests {
     use super::*;
 
     fn heard() -> Silence<u8> {
-        let mut silence = Silence::new(200, 100);
+        let mut silence = Silence::new(quiet_looks(Duration::from_millis(200)));
         silence.heartbeat();
         silence
     }
@@ -223,7 +245,7 @@ mod tests {
     fn run(silence: &mut Silence<u8>, at_most: u32) -> (Option<u32>, Vec<Act>) {
         let mut acts = Vec::new();
         for look in 1..=at_most {
-            acts.extend(silence.look(true));
+            acts.extend(silence.look(true, false));
             if !silence.alive() {
                 return (Some(look), acts);
             }
@@ -273,9 +295,9 @@ mod tests {
         assert!(!silence.called(8, 2), "pings are under way");
         assert!(!silence.told(true));
         assert!(silence.alive(), "its own first ping is not a look old");
-        silence.look(true);
+        silence.look(true, false);
         assert!(silence.alive());
-        silence.look(true);
+        silence.look(true, false);
         assert!(!silence.alive(), "told, and own pings of two looks not answered");
         assert_eq!(silence.vouched(), [(7, 1), (8, 2)], "whoever asked is told that it lives");
     }
@@ -299,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_node_never_heard_is_neither_alive_nor_asked() {
-        let mut silence: Silence<u8> = Silence::new(200, 100);
+        let mut silence: Silence<u8> = Silence::new(quiet_looks(Duration::from_millis(200)));
         assert_eq!(run(&mut silence, 1), (Some(1), Vec::new()));
         assert!(!silence.called(1, 1) && !silence.told(true));
         silence.vouched();
@@ -311,7 +333,7 @@ mod tests {
         let mut silence = heard();
         let mut looks = 0;
         while silence.alive() {
-            silence.look(true);
+            silence.look(true, false);
             if silence.alive() {
                 silence.vouched();
             }
@@ -325,11 +347,11 @@ mod tests {
     fn looks_that_do_not_count_and_words_that_are_not_believed_bring_no_verdict() {
         let mut silence = heard();
         for _ in 0..100 {
-            assert_eq!(silence.look(false), None);
+            assert_eq!(silence.look(false, false), None);
         }
         assert!(silence.told(false), "it is asked all the same");
         for _ in 0..LEAVE_IT {
-            silence.look(true);
+            silence.look(true, false);
         }
         assert!(silence.alive() && silence.is_asked());
     }
@@ -338,7 +360,7 @@ mod tests {
     fn a_silent_node_is_asked_on_and_on_but_ever_less() {
         let mut silence = heard();
         run(&mut silence, 9);
-        let mut count = |looks: u32| (0..looks).filter_map(|_| silence.look(true)).count();
+        let mut count = |looks: u32| (0..looks).filter_map(|_| silence.look(true, false)).count();
         assert_eq!(count(100), 20);
         count(600);
         assert_eq!(count(100), 2);

@@ -17,7 +17,7 @@ figures! {
         "Datagrams refused before parsing. Labels: `reason`: `forged`, `other_cluster`, `replayed`, `truncated`, \
          `oversize`, `own_name`, `id_twice`, `reassembly`, `unreadable`.";
     counter PROBES = "mtxfleet_gossip_probes_total",
-        "Questions and answers about nodes that were not heard for two rounds.";
+        "Questions and answers about whether a node lives.";
     counter DOUBTS = "mtxfleet_gossip_doubts_total",
         "Times that this node asked all others about one that did not answer it.";
     counter OLD_KEY = "mtxfleet_gossip_opened_with_old_key_total",

@@ -192,3 +192,22 @@ fn a_machine_that_holds_up_looks_at_a_bad_pace_delays_a_verdict_and_never_preven
         assert_eq!(silent[119].0, 0, "pace {number}: all of them are silent, and this node runs, if badly");
     }
 }
+
+#[test]
+fn at_rest_only_the_next_node_is_asked_and_no_heartbeat_saves_it() {
+    let mut detector = detector();
+    let names: Vec<NodeId> = ('a'..='z').map(|name| NodeId::new(format!("{name}1")).unwrap()).collect();
+    let mut pinged = std::collections::BTreeSet::new();
+    let mut heartbeat = 0;
+    while heartbeat < 2 || names.iter().all(|node| detector.is_alive(node)) {
+        heartbeat += 1;
+        assert!(heartbeat < 30, "2 s until it rests, and 0.9 s of silence");
+        detector.begin_look(LOOK_EVERY);
+        names.iter().for_each(|node| _ = detector.see(node, heard(heartbeat)));
+        detector.end_look();
+        let ping = |(_, probe)| if let Probe::Ping { node, .. } = probe { Some(node.to_string()) } else { None };
+        pinged.extend(detector.take_probes().filter_map(ping));
+    }
+    assert_eq!(Vec::from_iter(pinged), ["n1"], "after `me`");
+    assert!(!detector.pace.rests(), "its doubt has woken it");
+}

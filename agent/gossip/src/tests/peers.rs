@@ -77,6 +77,21 @@ fn a_change_of_figures_waits_and_a_change_of_state_does_not() {
 }
 
 #[test]
+fn another_rate_of_a_stream_is_a_figure_and_another_reader_is_news() {
+    let (mut chitchat, mut view, mut version) = (chitchat(), view(), 0);
+    let mut say = |bitrate: u64, readers: u32| {
+        let rest = r#""name":"cam1","owned":true,"ready":true,"flowing":true,"since":1"#;
+        version += 1;
+        let streams = format!(r#"[{{{rest},"readers":{readers},"bitrate":{bitrate}}}]"#);
+        bring(&mut chitchat, &id("n1", 1), version, &[(STREAMS[0], &streams)]);
+        (view.look(&chitchat, LOOK_EVERY), view.peers()[0].streams[0].bitrate.map(|rate| rate.0))
+    };
+    assert_eq!(say(1_000, 1), (Change::Matters, Some(1_000)));
+    assert_eq!(say(2_000, 1), (Change::Figures, Some(2_000)));
+    assert_eq!(say(2_000, 2), (Change::Matters, Some(2_000)));
+}
+
+#[test]
 fn of_several_starts_the_newest_counts_and_this_node_is_no_peer_of_itself() {
     let mut chitchat = chitchat();
     let mut view = view();

@@ -87,3 +87,33 @@ async fn under_a_quarter_of_loss_nobody_is_suspected_but_the_one_that_crashed() 
     let asked: u64 = nodes.iter().map(|node| node.gossip.figures().probes).sum();
     println!("{asked} probes in all");
 }
+
+#[tokio::test]
+async fn a_large_fleet_without_news_sends_little_and_sees_a_crash_as_soon() {
+    const LARGE: usize = 18;
+    const WINDOW: Duration = Duration::from_secs(2);
+    // Awake a node sends 22 datagrams a second, at rest 7 and 5 probes.
+    const AT_REST: f64 = 17.0;
+    let mut nodes = fleet(LARGE).await;
+    all_see_all(&mut nodes).await;
+    let sent = |nodes: &[Node]| nodes.iter().map(|node| node.gossip.figures().datagrams_out).sum::<u64>();
+    let (least, stall) = with_longest_stall(async {
+        let mut least = f64::MAX;
+        for cameras in 0..10 {
+            let (before, begun) = (sent(&nodes), Instant::now());
+            nodes[0].gossip.set(OwnReport::Load(load(cameras))).await.unwrap();
+            tokio::time::sleep(WINDOW).await;
+            least = least.min((sent(&nodes) - before) as f64 / LARGE as f64 / begun.elapsed().as_secs_f64());
+            if least < AT_REST {
+                break;
+            }
+        }
+        least
+    })
+    .await;
+    assert!(least < AT_REST || stall.is_starved(), "{least} datagrams a second ({stall:?})");
+    drop(nodes.pop());
+    let ((took, wrong), stall) = with_longest_stall(until_all_suspect(&mut nodes, &format!("n{LARGE}"))).await;
+    assert_within(Duration::from_millis(1_500), took, stall);
+    assert!(wrong == 0 || stall.is_starved(), "{wrong} that live were suspected ({stall:?})");
+}

@@ -1,7 +1,7 @@
 //! The detector on virtual time, over seeded schedules of crashes, stops, splits, loss and starvation, with its invariants
 //! judged ten times a second.
 //!
-//! `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p mtxfleet --lib simulation -- --nocapture` runs long;
+//! `MTXFLEET_DETECTOR_NODE_SECONDS=10000000 cargo test --release -p mtxfleet-gossip --lib simulation -- --nocapture` runs long;
 //! `MTXFLEET_DETECTOR_FIRST=...` takes other seeds than 0 and up; `MTXFLEET_DETECTOR_SEED=...` runs one schedule again, and
 //! shows what happened in it.
 

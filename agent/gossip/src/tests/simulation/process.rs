@@ -25,6 +25,8 @@ const DEAD_AFTER: Duration = Duration::from_secs(4);
 const PARTNERS: usize = 3;
 /// In chitchat's place, which says by phi with whom it gossips.
 const PARTNER_FOR: Micros = 2 * SECOND;
+/// One round in so many brings news that only this node has heard yet.
+const NEWS_IN: u64 = 200;
 pub const SEEDS: usize = 3;
 /// As the seeder's.
 const ROUNDS_BETWEEN_SEEDS: u32 = 10;
@@ -65,6 +67,7 @@ pub struct Process {
     looked_at: Micros,
     passed_on_at: Micros,
     pending: bool,
+    begun: u64,
     /// What it makes of each of the others; `None` of whom it has not heard.
     pub verdicts: Vec<Option<Liveness>>,
     pub out: Vec<(usize, Message)>,
@@ -94,6 +97,7 @@ impl Process {
             looked_at: now,
             passed_on_at: now,
             pending: false,
+            begun: 0,
             verdicts: vec![None; nodes],
             out: Vec::new(),
         }
@@ -125,6 +129,13 @@ impl Process {
         } else if self.known[self.me].heartbeat.is_multiple_of(ROUNDS_BETWEEN_SEEDS) && !seeds.is_empty() {
             partners.push(random.one_of(&seeds));
         }
+        if random.below(NEWS_IN) == 0 {
+            self.detector.pace.wake();
+        }
+        partners.retain(|_| {
+            self.begun += 1;
+            self.begun.is_multiple_of(self.detector.pace.left_out() + 1)
+        });
         self.out.extend(partners.into_iter().map(|partner| (partner, Message::Syn(Rc::clone(&digest)))));
     }
 
@@ -192,6 +203,9 @@ impl Process {
             self.pending |= self.detector.see(&names[node], heard);
         }
         self.detector.end_look();
+        if self.pending {
+            self.detector.pace.wake();
+        }
         self.send_probes();
         let every = if self.detector.somebody_fell_silent() { WATCHED_EVERY } else { FIGURES_EVERY };
         if !self.pending && now < self.passed_on_at + every {
@@ -252,7 +266,7 @@ impl Process {
 
     /// As in a fleet of two, nobody is there to be asked; so it is for who started anew while others were dead.
     pub fn knows_only(&self, node: usize) -> bool {
-        self.verdicts.iter().enumerate().all(|(other, verdict)| other == node || verdict.is_none())
+        self.verdicts.iter().enumerate().all(|(other, verdict)| [node, self.me].contains(&other) || verdict.is_none())
     }
 
     pub fn deaths(&self) -> usize {

@@ -1,0 +1,94 @@
+//! How much a node gossips: pure, on a count of looks.
+//!
+//! chitchat begins three handshakes in each round, which is most of what an agent costs. A large fleet does with half of them, and
+//! where nothing is new but figures it *rests*, with a sixth. Heartbeats are up to two seconds old then, so each node pings the
+//! next one by name instead: of any nodes that fail, one is the next of a node that has not. Its doubt wakes all, as news does.
+
+/// So many live peers make a fleet large.
+const LARGE: usize = 16;
+
+/// In quiet times, of which one is 0.4 s. After so many without news it rests.
+const RESTS_AFTER: u32 = 5;
+/// For so long after a rest no handshake is left out: the others are slow to ask.
+const HASTE: u32 = 1;
+/// For so long after a rest heartbeats of before still arrive.
+const OLD_HEARTBEATS: u32 = 3;
+
+#[derive(Debug)]
+pub struct Pace {
+    /// Looks in a quiet time.
+    quiet: u32,
+    is_large: bool,
+    since_news: u32,
+    since_rest: u32,
+}
+
+impl Pace {
+    #[must_use]
+    pub const fn new(quiet: u32) -> Self {
+        Self { quiet, is_large: false, since_news: 0, since_rest: u32::MAX }
+    }
+
+    pub const fn look(&mut self, live_peers: usize) {
+        self.is_large = live_peers >= LARGE;
+        self.since_news = self.since_news.saturating_add(1);
+        self.since_rest = if self.rests() { 0 } else { self.since_rest.saturating_add(1) };
+    }
+
+    pub const fn wake(&mut self) {
+        self.since_news = 0;
+    }
+
+    #[must_use]
+    pub const fn rests(&self) -> bool {
+        self.is_large && self.since_news >= RESTS_AFTER * self.quiet
+    }
+
+    /// A heartbeat that rises now says little of whether its node still lives.
+    #[must_use]
+    pub const fn are_heartbeats_old(&self) -> bool {
+        self.since_rest < OLD_HEARTBEATS * self.quiet
+    }
+
+    /// Handshakes that are left out after each one that is begun.
+    #[must_use]
+    pub const fn left_out(&self) -> u64 {
+        if self.rests() {
+            5
+        } else if self.is_large && self.since_rest >= HASTE * self.quiet {
+            1
+        } else {
+            0
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn left_out(pace: &mut Pace, live_peers: usize, looks: usize) -> Vec<u64> {
+        let look = |_| {
+            pace.look(live_peers);
+            pace.left_out()
+        };
+        (0..looks).map(look).collect()
+    }
+
+    #[test]
+    fn a_large_fleet_rests_two_seconds_after_its_last_news_and_hurries_when_there_is_more() {
+        let mut pace = Pace::new(4);
+        assert_eq!(left_out(&mut pace, 29, 22), [[1; 19].as_slice(), &[5; 3]].concat());
+        pace.wake();
+        assert_eq!(left_out(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
+        pace.wake();
+        assert_eq!(left_out(&mut pace, 29, 2), [1, 1], "news all the time is no reason for haste");
+    }
+
+    #[test]
+    fn a_small_fleet_leaves_nothing_out() {
+        let mut pace = Pace::new(4);
+        assert_eq!(left_out(&mut pace, LARGE - 1, 50), [0; 50]);
+        assert!(!pace.are_heartbeats_old());
+    }
+}
