@@ -25,6 +25,8 @@ use mtxfleet_wire::Role;
 const PATHS: &str = "200,1000";
 const MEMBERS: usize = 30;
 const MEASURE_FOR: u64 = 60;
+/// After its server has read hundreds of new paths, the agent reads them, too, and tells all others.
+const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 const FLOWING_WITHIN: Duration = Duration::from_secs(180);
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
@@ -80,6 +82,7 @@ pub async fn run() -> Result<()> {
             Ok(())
         })
         .await?;
+        tokio::time::sleep(SETTLES_WITHIN).await;
         eprintln!("{paths} paths: measuring for {} s ...", measure_for.as_secs());
         let (cpu, memory) = measure(&client, &pages, [&node.agent.process, &exporter], measure_for).await?;
         let of = format!("beside {on} with {paths} live paths, {members} members");

@@ -122,7 +122,8 @@ impl Detector {
         if self.counts {
             self.since_counted = Duration::ZERO;
         }
-        if self.somebody_fell_silent() {
+        // Who was held up may have missed a doubt.
+        if self.late > 0 || self.somebody_fell_silent() {
             self.pace.wake();
         }
         let live = || self.watched.iter().filter(|(_, watched)| watched.is_live()).map(|(node, _)| node);

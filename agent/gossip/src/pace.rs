@@ -1,7 +1,7 @@
 //! How much a node gossips: pure, on a count of looks.
 //!
 //! chitchat begins three handshakes in each round, which is most of what an agent costs. A large fleet does with half of them, and
-//! where nothing is new but figures it *rests*, with a sixth. Heartbeats are up to two seconds old then, so each node pings the
+//! where nothing is new but figures it *rests*, with a ninth. Heartbeats are seconds old then, so each node pings the
 //! next one by name instead: of any nodes that fail, one is the next of a node that has not. Its doubt wakes all, as news does.
 
 /// So many live peers make a fleet large.
@@ -54,7 +54,7 @@ impl Pace {
     #[must_use]
     pub const fn left_out(&self) -> u64 {
         if self.rests() {
-            5
+            8
         } else if self.is_large && self.since_rest >= HASTE * self.quiet {
             1
         } else {
@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn a_large_fleet_rests_two_seconds_after_its_last_news_and_hurries_when_there_is_more() {
         let mut pace = Pace::new(4);
-        assert_eq!(left_out(&mut pace, 29, 22), [[1; 19].as_slice(), &[5; 3]].concat());
+        assert_eq!(left_out(&mut pace, 29, 22), [[1; 19].as_slice(), &[8; 3]].concat());
         pace.wake();
         assert_eq!(left_out(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
         pace.wake();

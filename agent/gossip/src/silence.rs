@@ -23,7 +23,7 @@ use super::probe::Nonce;
 /// Gossip rounds without a sign of life after which a node is asked.
 const QUIET_ROUNDS: u32 = 2;
 /// So many times as long where another node keeps asking it.
-const PATIENCE: u32 = 5;
+const PATIENCE: u32 = 8;
 /// Looks after the first ping at which others are asked to help.
 const DOUBT_AT: u32 = 2;
 /// A node that was called by another's doubt leaves the doubting to that one for so many looks.

@@ -51,6 +51,7 @@ pub use warmer::{WarmStatus, Warmer, WarmerSettings};
 use self::client::Client;
 use self::listing::PROTOCOLS;
 use self::openness::Openness;
+use self::paths_by_file::Marks;
 use mtxfleet_wire::Mono;
 
 /// A list of a protocol that is off (the server answers 404) is asked again after this long. A new connection to the
@@ -90,6 +91,8 @@ pub struct MediaMtx {
     pub file_word: watch::Sender<FileWord>,
     /// Changes whenever the server may have been started again, and answers.
     starts: watch::Sender<u64>,
+    /// As they were compared last. Changes when a look finds others.
+    marks: watch::Sender<Marks>,
     /// Its port for RTSP through TLS where it speaks nothing else, as last seen; 0 where it does.
     pub tls_only_at: Arc<AtomicU16>,
 }
@@ -106,6 +109,7 @@ struct Looking {
     /// Until when its configuration is believed to be as it was read last.
     configured_until: Option<Mono>,
     own_file: Arc<OwnFile>,
+    marks: watch::Sender<Marks>,
     /// What was odd about the last answer, if it was, and when that was.
     odd: Option<(Mono, String)>,
 }
@@ -117,6 +121,7 @@ impl MediaMtx {
     /// When `api` is not an `http` URL with a host, or holds credentials of its own.
     pub fn new(settings: MediaMtxSettings) -> Result<Self, SettingsError> {
         let client = || Client::new(&settings.api, settings.credentials.as_ref());
+        let marks = watch::Sender::default();
         Ok(Self {
             timeout: settings.timeout,
             has_credentials: settings.credentials.is_some(),
@@ -127,6 +132,7 @@ impl MediaMtx {
                 counts: Default::default(),
                 configured_until: None,
                 own_file: Arc::default(),
+                marks: marks.clone(),
                 odd: None,
             }),
             acting: Mutex::new(client()?),
@@ -134,6 +140,7 @@ impl MediaMtx {
             deaf: Arc::default(),
             file_word: watch::Sender::default(),
             starts: watch::Sender::default(),
+            marks,
             tls_only_at: Arc::default(),
         })
     }
@@ -251,7 +258,7 @@ impl Looking {
         // What it does not say is no illness.
         let Openness { open, lacks_fleet, tls_only_at, rtsps, players_by_tls } =
             openness::read(&mut self.client).await.unwrap_or_default();
-        let (file, configured) = match listing::own_file(&mut self.client).await {
+        let (file, marks) = match listing::own_file(&mut self.client).await {
             Err(ServerProblem::Odd(_)) => Default::default(),
             read => read?,
         };
@@ -263,7 +270,8 @@ impl Looking {
         if *self.own_file != file {
             self.own_file = Arc::new(file);
         }
-        self.configured_until = Some(at + (READ_EVERY + FOR_EACH_PATH * configured as u32).min(ASK_AGAIN));
+        self.configured_until = Some(at + (READ_EVERY + FOR_EACH_PATH * marks.len() as u32).min(ASK_AGAIN));
+        self.marks.send_if_modified(|known| std::mem::replace(known, marks) != *known);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! The API's lists, page by page, with the fields that are needed and no others.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 
 use mtxfleet_node::server::sample::{OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState, Takes};
 use serde::Deserialize;
@@ -10,6 +10,7 @@ use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
 use super::client::{Answer, Client, excerpt};
 use super::clients::ConnectedClient;
 use super::closing::is_added;
+use super::paths_by_file::Marks;
 use super::rfc3339;
 
 /// The server takes any number here (internal/api/paginate.go, v1.20.1), and one page is one consistent state, while
@@ -101,10 +102,9 @@ pub(super) async fn kept_for(client: &mut Client) -> Result<Vec<(String, String)
     Ok(read_whole(client, "config/paths", parse_kept, |(name, _)| name).await?.unwrap_or_default())
 }
 
-/// Every path of the configuration, with its [`super::MARK_KEY`], but for those that are there for a moment only.
-pub(super) async fn marks(client: &mut Client) -> Result<HashMap<String, String>, ServerProblem> {
-    let stay = configured(client).await?.into_iter().filter(|path| !is_added(&path.range_start));
-    Ok(stay.map(|path| (path.name, path.mark)).collect())
+/// Each with its [`super::MARK_KEY`], but for those that are there for a moment only.
+pub(super) fn marks(paths: Vec<Configured>) -> Marks {
+    paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
 }
 
 /// Every path of the configuration.
@@ -113,27 +113,27 @@ pub(super) async fn configured(client: &mut Client) -> Result<Vec<Configured>, S
     paths.ok_or_else(|| ServerProblem::Odd("404 for /v3/config/paths/list; tried with MediaMTX 1.20".to_owned()))
 }
 
-/// What the fleet has to know of the operator's own configuration, and how many paths are in it.
-pub(super) async fn own_file(client: &mut Client) -> Result<(OwnFile, usize), ServerProblem> {
+/// What the fleet has to know of the operator's own configuration, and the paths in it.
+pub(super) async fn own_file(client: &mut Client) -> Result<(OwnFile, Marks), ServerProblem> {
     let RawInfo { version, started } = match client.get("/v3/info").await? {
         Answer::Body(body) => serde_json::from_slice(body).unwrap_or_default(),
         // It came with v1.15.2.
         Answer::NotFound => RawInfo { version: "v1.15.1 or older".to_owned(), ..RawInfo::default() },
     };
-    let paths = read_whole(client, "config/paths", parse_own_paths, |path| &path.name).await?.unwrap_or_default();
+    let paths = read_whole(client, "config/paths", parse_configured, |path| &path.name).await?.unwrap_or_default();
     // Cameras of the inventory are pulled all the time.
     let on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
-    let has_passwords_in_paths = paths.iter().any(RawOwnPath::has_passwords);
+    let has_passwords_in_paths = paths.iter().any(Configured::has_passwords);
     let has_local_time = is_local(&started);
     let (takes, recorded) = (takes(&paths), recorded(&paths));
     let asks = paths.iter().find(|path| is_of_any_name(&path.name) && !path.source_fingerprint.is_empty());
     let own =
         OwnFile { trusts: asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default(), ..OwnFile::default() };
     let file = OwnFile { version, on_demand, has_passwords_in_paths, takes, recorded, has_local_time, ..own };
-    Ok((file, paths.len()))
+    Ok((file, marks(paths)))
 }
 
-fn recorded(paths: &[RawOwnPath]) -> Option<BTreeSet<String>> {
+fn recorded(paths: &[Configured]) -> Option<BTreeSet<String>> {
     let is_said = paths.iter().any(|path| path.record.is_some());
     let read = paths.iter().filter(|path| path.record == Some(true) && path.record_format != "mpegts");
     is_said.then(|| read.map(|path| path.record_path.clone()).collect())
@@ -145,8 +145,8 @@ fn is_local(time: &str) -> bool {
 }
 
 /// A file without any path has a way for nothing.
-fn takes(paths: &[RawOwnPath]) -> Option<Takes> {
-    let sources: Vec<(&RawOwnPath, &str)> =
+fn takes(paths: &[Configured]) -> Option<Takes> {
+    let sources: Vec<(&Configured, &str)> =
         paths.iter().map(|path| Some((path, path.source.as_deref()?))).collect::<Option<_>>()?;
     let asks = sources.iter().filter(|(path, _)| is_of_any_name(&path.name)).filter_map(|(_, source)| port(source));
     let asks: BTreeSet<u16> = asks.collect();
@@ -306,16 +306,6 @@ struct RawSession<'a> {
     frames_discarded: Option<u64>,
 }
 
-/// What agents write into paths.
-#[derive(Deserialize)]
-pub(super) struct Configured {
-    pub(super) name: String,
-    #[serde(rename = "rpiCameraTextOverlay", default)]
-    mark: String,
-    #[serde(rename = "rtspRangeStart", default)]
-    pub(super) range_start: String,
-}
-
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawKept {
@@ -334,8 +324,13 @@ struct RawInfo {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RawOwnPath {
-    name: String,
+pub(super) struct Configured {
+    pub(super) name: String,
+    /// Agents write this and the next.
+    #[serde(rename = "rpiCameraTextOverlay", default)]
+    mark: String,
+    #[serde(rename = "rtspRangeStart", default)]
+    pub(super) range_start: String,
     #[serde(default)]
     source_on_demand: bool,
     #[serde(default)]
@@ -358,7 +353,7 @@ struct RawOwnPath {
     read_ips: Option<IgnoredAny>,
 }
 
-impl RawOwnPath {
+impl Configured {
     const fn is_on_demand(&self) -> bool {
         self.source_on_demand || !self.run_on_demand.is_empty()
     }
@@ -393,11 +388,6 @@ fn parse_settings(body: &[u8]) -> serde_json::Result<Page<(String, PathSettings)
 fn parse_kept(body: &[u8]) -> serde_json::Result<Page<(String, String)>> {
     let page: RawPage<RawKept> = from_json(body)?;
     page.map(|path| Ok((path.name, path.record_delete_after)))
-}
-
-fn parse_own_paths(body: &[u8]) -> serde_json::Result<Page<RawOwnPath>> {
-    let page: RawPage<RawOwnPath> = from_json(body)?;
-    page.map(Ok)
 }
 
 fn parse_paths(body: &[u8]) -> serde_json::Result<Page<PathSample>> {

@@ -37,9 +37,6 @@ const TRY_AGAIN: Duration = Duration::from_secs(1);
 /// Whether a path is still in a camera's way is looked at so often: until somebody renames it, that may be for good.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// All is compared so often, whatever is known. As often as the rest of its configuration is read.
-const COMPARE_EVERY: Duration = Duration::from_secs(60);
-
 /// Longer than MediaMTX takes to list a change that it has answered.
 const LISTED_WITHIN: Duration = Duration::from_secs(2);
 
@@ -113,9 +110,10 @@ async fn carry_out(
     let mut known = BTreeSet::new();
     // A MediaMTX that was started again has the cameras of the time when its file was written, and another node may have some of
     // them by now.
-    let mut starts = mediamtx.starts.subscribe();
+    let (mut starts, mut marks) = (mediamtx.starts.subscribe(), mediamtx.marks.subscribe());
     loop {
         starts.mark_unchanged();
+        marks.mark_unchanged();
         let orders = wanted.borrow_and_update().clone();
         let done = {
             let _no_other_change = mediamtx.configuring.lock().await;
@@ -133,7 +131,7 @@ async fn carry_out(
                 }
                 refused.clone_from(&report.refused);
                 let has_news = orders.is_some() && !report.unordered.is_empty();
-                let pause = if has_news { DECIDED_WITHIN } else { compare_again(&report) };
+                let pause = if has_news { Some(DECIDED_WITHIN) } else { compare_again(&report) };
                 known.clone_from(&report.ours);
                 if events.send(Event::PathsCompared(report)).await.is_err() {
                     return;
@@ -144,29 +142,36 @@ async fn carry_out(
                 if !std::mem::replace(&mut complained, true) {
                     tracing::warn!(%error, "the paths of pulled cameras cannot be compared; trying on");
                 }
-                TRY_AGAIN
+                Some(TRY_AGAIN)
             }
         };
         tokio::select! {
             changed = wanted.changed() => if changed.is_err() { return },
             _ = starts.changed() => {}
-            () = tokio::time::sleep(pause) => {}
+            _ = marks.changed(), if pause.is_none() => {}
+            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
 }
 
-/// After how long to compare again, though nothing else is ordered.
-fn compare_again(report: &PullsReport) -> Duration {
+/// After how long to compare again, though nothing else is ordered; `None`: when its paths are others.
+fn compare_again(report: &PullsReport) -> Option<Duration> {
     match (report.refused.is_empty(), report.in_the_way.is_empty()) {
-        (false, _) => TRY_AGAIN,
-        (true, false) => LOOK_AGAIN,
-        (true, true) => COMPARE_EVERY,
+        (false, _) => Some(TRY_AGAIN),
+        (true, false) => Some(LOOK_AGAIN),
+        (true, true) => None,
     }
 }
 
 impl MediaMtx {
     pub(super) async fn marks(&self) -> Result<Marks, ServerProblem> {
-        self.act(async |client: &mut Client| listing::marks(client).await).await
+        let marks = listing::marks(self.act(async |client: &mut Client| listing::configured(client).await).await?);
+        // No news to whoever compares.
+        self.marks.send_if_modified(|known| {
+            known.clone_from(&marks);
+            false
+        });
+        Ok(marks)
     }
 
     /// One comparison, and what it takes. Each exchange has its own time limit: hundreds of paths take seconds. `None`: these
@@ -318,36 +323,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_mediamtx_that_is_started_again_soon_lets_go_of_cameras_that_another_node_has_by_now() {
+    async fn cameras_that_another_node_has_go_soon_when_a_start_brings_them_back_or_anything_else() {
         let Some(mut server) = RealServer::start("a MediaMTX that is started again", "paths:\n  own:\n").await else {
             return;
         };
-        let mediamtx = Arc::new(mediamtx(&server));
+        let (agents, other) = (Arc::new(mediamtx(&server)), mediamtx(&server));
         let (_pace, paces) = watch::channel(Pace::Calm);
         let (looks, mut seen) = mpsc::channel(1);
-        tokio::spawn(look_at_server(
-            Arc::clone(&mediamtx),
-            Clock::start(),
-            Duration::from_secs(1),
-            || true,
-            paces,
-            looks,
-        ));
+        let every = Duration::from_secs(1);
+        tokio::spawn(look_at_server(Arc::clone(&agents), Clock::start(), every, || true, paces, looks));
         tokio::spawn(async move { while seen.recv().await.is_some() {} });
-        let (pulls, mut events) = Pulls::start(Arc::clone(&mediamtx), None);
+        let (pulls, mut events) = Pulls::start(Arc::clone(&agents), None);
         pulls.order(PullOrders::default());
         tokio::spawn(async move { while events.recv().await.is_some() {} });
-        wait_for("a first look", async || *mediamtx.starts.borrow() > 0).await;
-
-        server.start_again(&old_file()).await;
-        assert!(mediamtx.marks().await.expect("it answers").contains_key("old"), "it begins with what its file has");
-        let is_gone = async {
-            while !mediamtx.marks().await.is_ok_and(|paths| !paths.contains_key("old")) {
-                tokio::time::sleep(Duration::from_millis(100)).await;
+        wait_for("a first look", async || *agents.starts.borrow() > 0).await;
+        let comes_and_goes = async || {
+            for is_there in [true, false] {
+                while !other.marks().await.is_ok_and(|paths| paths.contains_key("old") == is_there) {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), is_gone).await.expect("it is not pulled for long");
-        assert!(mediamtx.marks().await.expect("it answers").contains_key("own"));
+        let soon = Duration::from_secs(40);
+
+        server.start_again(&old_file()).await;
+        tokio::time::timeout(soon, comes_and_goes()).await.expect("it is not pulled for long");
+        let old = serde_json::json!({"source": "rtsp://127.0.0.1:1/a", MARK_KEY: format!("{MARK}abc")}).to_string();
+        let add = async |client: &mut Client| client.post_json("/v3/config/paths/add/old", old.into()).await.map(drop);
+        other.act(add).await.expect("it is added");
+        tokio::time::timeout(soon, comes_and_goes()).await.expect("nor without a start");
+        assert!(other.marks().await.expect("it answers").contains_key("own"));
     }
 
     #[tokio::test]
@@ -375,10 +380,10 @@ mod tests {
     fn a_camera_that_could_not_be_added_is_tried_again_whatever_kept_it() {
         let cam1 = StreamName::new("cam1").expect("valid");
         let mut report = PullsReport::default();
-        assert_eq!(compare_again(&report), COMPARE_EVERY, "MediaMTX may be started again, with an old file");
+        assert_eq!(compare_again(&report), None);
         report.in_the_way.insert(cam1.clone());
-        assert_eq!(compare_again(&report), LOOK_AGAIN, "the operator may rename that path");
+        assert_eq!(compare_again(&report), Some(LOOK_AGAIN), "the operator may rename that path");
         report.refused.insert(cam1, "404".to_owned());
-        assert_eq!(compare_again(&report), TRY_AGAIN);
+        assert_eq!(compare_again(&report), Some(TRY_AGAIN));
     }
 }

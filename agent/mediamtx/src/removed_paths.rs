@@ -97,7 +97,8 @@ impl Paths {
     /// One that fails holds no other up.
     async fn bring_about(&mut self, wanted: &Wanted) -> Result<(), ServerProblem> {
         if self.checked != wanted.checks {
-            let present = self.mediamtx.act(async |client: &mut Client| listing::marks(client).await).await?;
+            let present =
+                listing::marks(self.mediamtx.act(async |client: &mut Client| listing::configured(client).await).await?);
             self.done.retain(|stream| !present.contains_key(stream.as_str()));
             self.checked = wanted.checks;
         }

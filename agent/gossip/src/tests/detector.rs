@@ -194,6 +194,19 @@ fn a_machine_that_holds_up_looks_at_a_bad_pace_delays_a_verdict_and_never_preven
 }
 
 #[test]
+fn who_was_held_up_does_not_rest_on() {
+    let mut detector = detector();
+    for heartbeat in 0..21 {
+        detector.begin_look(LOOK_EVERY);
+        (0..20).for_each(|number| _ = detector.see(&NodeId::new(format!("x{number}")).unwrap(), heard(heartbeat)));
+        detector.end_look();
+    }
+    assert!(detector.pace.rests());
+    detector.begin_look(LATE * 2);
+    assert!(!detector.pace.rests());
+}
+
+#[test]
 fn at_rest_only_the_next_node_is_asked_and_no_heartbeat_saves_it() {
     let mut detector = detector();
     let names: Vec<NodeId> = ('a'..='z').map(|name| NodeId::new(format!("{name}1")).unwrap()).collect();

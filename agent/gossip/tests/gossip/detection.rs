@@ -92,7 +92,7 @@ async fn under_a_quarter_of_loss_nobody_is_suspected_but_the_one_that_crashed() 
 async fn a_large_fleet_without_news_sends_little_and_sees_a_crash_as_soon() {
     const LARGE: usize = 18;
     const WINDOW: Duration = Duration::from_secs(2);
-    // Awake a node sends 22 datagrams a second, at rest 7 and 5 probes.
+    // Awake a node sends 22 datagrams a second, at rest 5 and as many probes.
     const AT_REST: f64 = 17.0;
     let mut nodes = fleet(LARGE).await;
     all_see_all(&mut nodes).await;

@@ -132,7 +132,7 @@ proptest::proptest! {
 fn which_streams_a_configuration_has_a_way_for_is_seen_by_its_sources() {
     let takes = |items: &str| {
         let page = format!(r#"{{"itemCount":2,"pageCount":1,"items":[{items}]}}"#);
-        takes(&parse_own_paths(page.as_bytes()).expect("a list").items)
+        takes(&parse_configured(page.as_bytes()).expect("a list").items)
     };
     let of_a_distribution_node = r#"{"name":"~^(.+)$","source":"rtsp://fleet:0f@127.0.0.1:8700/$G1?pull=dist-1"},
         {"name":"gate","source":"rtsp://10.0.0.9:554/1"}"#;
@@ -146,7 +146,7 @@ fn which_streams_a_configuration_has_a_way_for_is_seen_by_its_sources() {
 fn where_it_records_is_said_by_its_paths() {
     let recorded = |items: &str| {
         let page = format!(r#"{{"itemCount":2,"pageCount":1,"items":[{items}]}}"#);
-        recorded(&parse_own_paths(page.as_bytes()).expect("a list").items)
+        recorded(&parse_configured(page.as_bytes()).expect("a list").items)
     };
     let path = |record: bool, format: &str| {
         format!(r#"{{"name":"a","record":{record},"recordPath":"/{format}/%path/%s","recordFormat":"{format}"}}"#)
