@@ -241,7 +241,7 @@ impl Detector {
         let Some(watched) = self.about(about) else { return };
         let ask = watched.silence.called(asker, nonce);
         if watched.is_live() {
-            self.pace.wake();
+            self.pace.doubt();
         }
         self.called += 1;
         if ask {
@@ -266,7 +266,7 @@ impl Detector {
             Act::Ping => self.ping(node),
             Act::Doubt => {
                 self.doubts += 1;
-                self.pace.wake();
+                self.pace.doubt();
                 self.ping(node);
                 let at_most = if self.is_strained { ASKED_AGAIN } else { ASKED_AT_MOST };
                 self.tell(node, at_most, |nonce, about| Probe::Doubt { nonce, about });

@@ -20,23 +20,33 @@ pub struct Pace {
     quiet: u32,
     is_large: bool,
     since_news: u32,
+    since_doubt: u32,
     since_rest: u32,
 }
 
 impl Pace {
     #[must_use]
     pub const fn new(quiet: u32) -> Self {
-        Self { quiet, is_large: false, since_news: 0, since_rest: u32::MAX }
+        Self { quiet, is_large: false, since_news: 0, since_doubt: 0, since_rest: u32::MAX }
     }
 
     pub const fn look(&mut self, live_peers: usize) {
         self.is_large = live_peers >= LARGE;
         self.since_news = self.since_news.saturating_add(1);
+        self.since_doubt = self.since_doubt.saturating_add(1);
         self.since_rest = if self.rests() { 0 } else { self.since_rest.saturating_add(1) };
     }
 
     pub const fn wake(&mut self) {
         self.since_news = 0;
+    }
+
+    /// A live node is doubted, here or by another. If none was lately the others may have rested, whatever kept this node awake.
+    pub const fn doubt(&mut self) {
+        if self.is_large && self.since_doubt >= RESTS_AFTER * self.quiet {
+            self.since_rest = 0;
+        }
+        (self.since_news, self.since_doubt) = (0, 0);
     }
 
     #[must_use]
@@ -83,6 +93,20 @@ mod tests {
         assert_eq!(left_out(&mut pace, 29, 6), [0, 0, 0, 1, 1, 1]);
         pace.wake();
         assert_eq!(left_out(&mut pace, 29, 2), [1, 1], "news all the time is no reason for haste");
+    }
+
+    #[test]
+    fn a_first_doubt_ends_a_rest_of_the_others_too_and_doubts_all_the_time_do_not() {
+        let mut pace = Pace::new(4);
+        for is_first in [true, false] {
+            for _ in 0..if is_first { 20 } else { 12 } {
+                pace.wake();
+                pace.look(29);
+            }
+            assert!(!pace.are_heartbeats_old());
+            pace.doubt();
+            assert_eq!(pace.are_heartbeats_old(), is_first);
+        }
     }
 
     #[test]
