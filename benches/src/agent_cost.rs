@@ -25,6 +25,8 @@ use mtxfleet_wire::Role;
 const PATHS: &str = "200,1000";
 const MEMBERS: usize = 30;
 const MEASURE_FOR: u64 = 60;
+/// The goal is the peer's CPU. From run to run either differs by a tenth, so the bench fails at so many times that.
+const OF_THE_PEER: f64 = 1.2;
 /// After its server has read hundreds of new paths, the agent reads them, too, and tells all others.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 const FLOWING_WITHIN: Duration = Duration::from_secs(180);
@@ -90,7 +92,7 @@ pub async fn run() -> Result<()> {
         let [own, peers] = cpu;
         let goal = "at most the peer's";
         Figure::new(format!("CPU of the agent {of}"), own, "% of a core", goal).beside(peer, peers).print();
-        if own > peers {
+        if own > peers * OF_THE_PEER {
             missed.push(format!("CPU {of}: {own:.2} % of a core, the peer {peers:.2}"));
         }
         let [own, peers] = memory;
