@@ -111,7 +111,7 @@ async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for
     let upstream = format!("rtsp://{cameras}");
     let agent = Agent::start(&mut loopback).await?;
     let relay = Recipe::new("relay", programs::of_workspace("mtxfleet")?)
-        .args(["relay", "--cluster", "bench", "--upstream", &upstream, "--listen", &relay_at.to_string()])
+        .args(["relay", "--cluster", "lab", "--upstream", &upstream, "--listen", &relay_at.to_string()])
         .args(["--agents", &agent.url])
         .env("MTXFLEET_WORKER_TOKEN", TOKEN)
         .start(folder.path())?;

@@ -100,7 +100,8 @@ pub async fn read_message(socket: &mut (impl AsyncRead + Unpin), buffer: &mut Ve
     }
 }
 
-/// Sends the group of pictures over and over, and reads what the reader says only to notice that it has left.
+/// Sends the group of pictures over and over, and answers what the reader asks: one whose keep-alives stay
+/// unanswered connects anew after a minute.
 async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
     let random = uuid::Uuid::new_v4().as_u128();
     let (ssrc, mut sequence, mut timestamp) = (random as u32, (random >> 32) as u16, (random >> 64) as u32);
@@ -111,7 +112,15 @@ async fn play(mut socket: TcpStream, gop: &[Vec<Vec<u8>>]) -> Result<()> {
             _ = tick.tick() => {}
             read = socket.read(&mut heard) => match read? {
                 0 => return Ok(()),
-                _ => continue,
+                read => {
+                    // Between reports of RTCP.
+                    let said = String::from_utf8_lossy(&heard[..read]);
+                    for sequence in said.lines().filter(|line| line.starts_with("CSeq: ")) {
+                        let answer = format!("RTSP/1.0 200 OK\r\n{sequence}\r\nSession: 1\r\n\r\n");
+                        socket.write_all(answer.as_bytes()).await?;
+                    }
+                    continue;
+                }
             },
         }
         out.clear();
