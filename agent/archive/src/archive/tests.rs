@@ -186,7 +186,8 @@ async fn a_file_that_cannot_be_read_holds_up_no_other_and_streams_go_side_by_sid
     }
     store.bucket().waits_for = 3;
     // All have ended at the first look, or the last would be waited for without end.
-    let mut events = archive.upload_by(folder.path().to_owned(), Duration::ZERO);
+    tokio::time::sleep(SOON * 2).await;
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
     let is_said = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));
     until(&mut events, |archived| archived.left == 3 && is_said(archived)).await;
     let bucket = store.bucket();
