@@ -277,14 +277,15 @@ fn parameter_sets(codec: Codec, annex_b: &[u8]) -> Option<Bytes> {
         Codec::H265 => (&[33, 34], 0..=31),
         _ => (&[7, 8], 1..=5),
     };
-    let starts: Vec<usize> = annex_b.windows(4).enumerate().filter(|(_, w)| *w == START).map(|(at, _)| at).collect();
+    // Found one by one: the slices, which are nearly all of it, are not searched.
+    let mut starts = annex_b.windows(4).enumerate().filter(|(_, w)| *w == START).map(|(at, _)| at).peekable();
     let (mut found, mut kinds) = (BytesMut::new(), Vec::new());
-    for (index, start) in starts.iter().enumerate() {
-        let unit = &annex_b[*start..starts.get(index + 1).copied().unwrap_or(annex_b.len())];
-        let kind = nal_type(codec, *unit.get(4)?);
+    while let Some(start) = starts.next() {
+        let kind = nal_type(codec, *annex_b.get(start + 4)?);
         if slices.contains(&kind) {
             break;
         }
+        let unit = &annex_b[start..starts.peek().copied().unwrap_or(annex_b.len())];
         if needed.contains(&kind) || codec == Codec::H265 && kind == 32 {
             found.put_slice(unit);
             kinds.push(kind);

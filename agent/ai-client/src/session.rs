@@ -3,12 +3,14 @@
 //! what is told.
 
 use std::collections::HashMap;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use mtxfleet_wire::{FleetEvent, LegId, WorkerReport};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Sleep;
 
 use crate::assembly::Assembly;
 use crate::checkpoint::CheckpointError;
@@ -169,6 +171,8 @@ impl Session {
     /// Runs until the application closes or drops its stream, or the stream is over.
     pub(crate) async fn run(mut self, mut events: mpsc::Receiver<FleetEvent>, mut stop: oneshot::Receiver<()>) {
         let mut next_tick = Duration::ZERO;
+        // Not one for each frame: setting it takes time.
+        let mut timer = pin!(tokio::time::sleep(next_tick));
         loop {
             self.settle();
             if let Some(error) = self.verdict() {
@@ -176,7 +180,11 @@ impl Session {
                 break;
             }
             let wake = self.leg_changes.deadline().map_or(next_tick, |at| at.min(next_tick));
-            match self.select(&mut events, &mut stop, wake).await {
+            let wake = (self.started + wake).into();
+            if timer.deadline() != wake {
+                timer.as_mut().reset(wake);
+            }
+            match self.select(&mut events, &mut stop, timer.as_mut()).await {
                 Step::Event(event) => self.apply(Input::Event(&event)),
                 Step::Opened((id, result)) => self.opened(id, result),
                 Step::Sent => {}
@@ -213,7 +221,7 @@ impl Session {
         &mut self,
         events: &mut mpsc::Receiver<FleetEvent>,
         stop: &mut oneshot::Receiver<()>,
-        wake: Duration,
+        timer: Pin<&mut Sleep>,
     ) -> Step {
         let may_read = !self.legs.is_empty() && self.has_room();
         let may_replay = self.assembly.as_ref().is_some_and(|assembly| assembly.waiting() <= REPLAY_ITEMS);
@@ -222,7 +230,6 @@ impl Session {
         let step = tokio::select! {
             biased;
             _ = &mut *stop => Step::Stop,
-            () = self.to_app.closed() => Step::Stop,
             error = superseded(&mut self.resuming) => Step::Superseded(error),
             places = Spread::next(&mut self.spread) => Step::Places(places),
             () = Follow::changed(&mut self.settings.follow) => Step::Owner,
@@ -231,7 +238,7 @@ impl Session {
                 Ok(opened) => Step::Opened(opened),
                 Err(_) => Step::Tick,
             },
-            () = tokio::time::sleep_until((self.started + wake).into()) => Step::Tick,
+            () = timer => Step::Tick,
             room = self.to_app.reserve(), if is_waiting => match (room, waiting.take()) {
                 (Ok(room), Some(item)) => {
                     self.unread.add(self.started.elapsed(), waiting_in(&self.to_app).saturating_sub(1));

@@ -233,6 +233,13 @@ impl Stream {
         next
     }
 
+    /// Whether the next item is here already; with [`StreamConfig::latest`] never.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_more(&self) -> bool {
+        matches!(&self.items, Items::Every(items) if !items.is_empty())
+    }
+
     /// Where the stream began. Without checkpoints always [`Start::Live`].
     #[must_use]
     pub const fn start(&self) -> &Start {

@@ -3,7 +3,7 @@
 mod succession;
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
@@ -16,7 +16,7 @@ use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 pub(crate) use succession::take_over;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
@@ -120,7 +120,8 @@ impl Held {
 
     pub(crate) async fn run(mut self) -> io::Result<()> {
         self.call_successor(0);
-        let mut nodes = self.publishing.settings.nodes.clone();
+        let mut news = pin!(changed(self.publishing.settings.nodes.clone()));
+        let mut superseded = pin!(self.place.superseded.clone().cancelled_owned());
         // All cameras at the same moments, so that the process is woken once for them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -174,8 +175,8 @@ impl Held {
                         }
                     },
                 },
-                () = self.place.superseded.cancelled() => break "another one publishes".to_owned(),
-                Ok(()) = nodes.changed() => {}
+                () = &mut superseded => break "another one publishes".to_owned(),
+                nodes = &mut news => news.set(changed(nodes)),
                 _ = looks.tick() => self.send(),
             }
             if let Some(why) = self.follow_plan() {
@@ -378,4 +379,12 @@ impl Held {
     fn is_done(&self) -> bool {
         self.legs.iter().any(|(leg, _)| self.plan.owner() == Some(leg.id) && leg.is_done(&self.ring))
     }
+}
+
+/// Owns its receiver, so that it can wait over many packets.
+async fn changed<T>(mut receiver: watch::Receiver<T>) -> watch::Receiver<T> {
+    if receiver.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+    receiver
 }

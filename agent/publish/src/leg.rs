@@ -1,7 +1,7 @@
 //! One node that is given a camera's packets. How far it has read them it says itself: questions stand between the packets, and are
 //! answered in order. The kernel would take megabytes for a server that is frozen.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -136,28 +136,30 @@ impl Leg {
                 (self.asked, self.asked_at) = (Some((self.next, now)), now);
                 self.first = self.question.clone();
             }
-            let (is_first, has_more) = (!self.first.is_empty(), self.next < ring.end());
+            // Behind the first, a keyframe or a question may have to come.
+            let most = if self.next < ring.begin() || self.wants_to_ask(now) { 1 } else { usize::MAX };
             let socket = Pin::new(&mut self.connection.socket);
-            let written = if is_first {
-                socket.poll_write(cx, &self.first)
-            } else if has_more {
-                socket.poll_write_vectored(cx, &ring.pieces(self.next).collect::<Vec<_>>())
-            } else {
+            let is_all_written = self.first.is_empty() && self.next == ring.end();
+            let written = if is_all_written {
                 socket.poll_flush(cx).map_ok(|()| 0)
+            } else {
+                let pieces = std::iter::once(IoSlice::new(&self.first)).chain(ring.pieces(self.next));
+                socket.poll_write_vectored(cx, &pieces.take(most).collect::<Vec<_>>())
             };
             let Poll::Ready(written) = written? else {
                 self.full_since.get_or_insert(now);
                 return Ok(());
             };
             self.full_since = None;
-            if is_first {
-                self.first.advance(written);
-            } else if has_more {
-                self.next += written as u64;
+            if is_all_written {
+                return Ok(());
+            }
+            let of_first = written.min(self.first.len());
+            self.first.advance(of_first);
+            if written > of_first {
+                self.next += (written - of_first) as u64;
                 self.first = ring.rest(self.next);
                 self.next += self.first.len() as u64;
-            } else {
-                return Ok(());
             }
         }
     }

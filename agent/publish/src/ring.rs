@@ -161,7 +161,11 @@ impl Ring {
     }
 
     fn around(&self, place: u64) -> usize {
-        self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= place)
+        match self.chunks.back() {
+            // A node that keeps up is there, and older ones have long left the processor's cache.
+            Some(last) if last.at <= place => self.chunks.len() - usize::from(place < self.end),
+            _ => self.chunks.partition_point(|chunk| chunk.at + (chunk.bytes.len() as u64) <= place),
+        }
     }
 }
 

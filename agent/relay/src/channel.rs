@@ -1,4 +1,4 @@
-//! One stream: frames of the upstream, handed to the queue of every reader. No I/O, never waits.
+//! One stream: frames of the upstream, handed to every reader. Never waits.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::packet::{Numbering, Unit};
 use crate::sdp;
-use crate::writer::{self, Outgoing};
+use crate::writer::{self, Idle, Outgoing};
 
 /// Frames and answers that wait for one reader. Of 25 pictures and 50 pieces of sound a second: half a minute.
 pub(crate) const QUEUE_ITEMS: usize = 2048;
@@ -63,8 +63,17 @@ pub(crate) struct Reader {
     pub channels: Vec<Option<(u8, u8)>>,
     pub queue: mpsc::Sender<Outgoing>,
     pub counters: Arc<Counters>,
+    pub idle: Arc<Idle>,
     /// It leaves unless video goes on, whatever reports say.
     pub wants_fillers: bool,
+}
+
+/// When the frame after this one comes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Following {
+    Later,
+    /// Both go into the readers' queues, and from there out with one call.
+    AtOnce,
 }
 
 /// The first packet that a reader gets of a track.
@@ -109,16 +118,21 @@ struct Joined {
     id: u64,
     to: Reader,
     sums: Arc<Sums>,
-    /// For each track: whether it is video, and what it waits for.
-    video: Vec<bool>,
-    waits: Vec<Wait>,
-    reports_due: Vec<Instant>,
+    tracks: Vec<Taken>,
     /// It has lost frames, which are counted, and has not caught up since.
     behind: bool,
     /// It was given nothing since this was last looked at.
     got_nothing: bool,
     /// How long it may still hold the stream up.
     holds_up: Duration,
+}
+
+/// One track of one reader.
+#[derive(Debug)]
+struct Taken {
+    video: bool,
+    wait: Wait,
+    report_due: Instant,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,12 +180,10 @@ impl Channel {
         let now = Instant::now();
         let inner = &mut *self.lock();
         let id = inner.next_id;
-        let video: Vec<bool> = self.tracks.iter().map(is_video).collect();
+        let taken = |video| Taken { video, wait: if video { Wait::Begin } else { Wait::No }, report_due: now };
         let mut joined = Joined {
             id,
-            waits: video.iter().map(|video| if *video { Wait::Begin } else { Wait::No }).collect(),
-            video,
-            reports_due: vec![now; self.tracks.len()],
+            tracks: self.tracks.iter().map(is_video).map(taken).collect(),
             to: reader,
             sums: Arc::clone(&self.sums),
             behind: false,
@@ -180,12 +192,12 @@ impl Channel {
         };
         let start = |track: usize| {
             let mut kept = inner.kept.units.iter().filter(|unit| unit.track == track);
-            let first = kept.find(|unit| unit.keyframe || joined.waits[track] == Wait::No)?;
+            let first = kept.find(|unit| unit.keyframe || joined.tracks[track].wait == Wait::No)?;
             Some(Start { sequence: first.sequence, timestamp: first.timestamp })
         };
         let starts: Vec<_> = (0..self.tracks.len()).map(start).collect();
         joined.to.queue.try_send(Outgoing::Message(answer(&starts))).ok()?;
-        inner.kept.units.iter().for_each(|unit| joined.offer(unit, now));
+        inner.kept.units.iter().for_each(|unit| joined.offer(unit, Following::AtOnce, now));
         inner.readers.push(joined);
         inner.next_id += 1;
         Some(id)
@@ -202,7 +214,7 @@ impl Channel {
     }
 
     /// The next frame of the upstream.
-    pub(crate) fn push(&self, frame: &Frame) {
+    pub(crate) fn push(&self, frame: &Frame, following: Following) {
         let inner = &mut *self.lock();
         if let Some(sets) = &frame.parameter_sets
             && inner.parameter_sets.get(frame.track).is_some_and(|known| *known != sets.annex_b)
@@ -212,7 +224,7 @@ impl Channel {
         }
         if let Some(numbering) = inner.numberings.get_mut(frame.track) {
             let unit = numbering.unit(frame);
-            inner.hand_out(unit, self.main);
+            inner.hand_out(unit, following, self.main);
         }
     }
 
@@ -223,9 +235,8 @@ impl Channel {
         if self.main == Some(track) {
             inner.kept = Kept::default();
         }
-        for reader in inner.readers.iter_mut().filter(|reader| reader.video[track] && reader.waits[track] == Wait::No) {
-            reader.waits[track] = Wait::Begin;
-        }
+        let taken = inner.readers.iter_mut().map(|reader| &mut reader.tracks[track]);
+        taken.filter(|taken| taken.video && taken.wait == Wait::No).for_each(|taken| taken.wait = Wait::Begin);
     }
 
     /// Keeps readers that got nothing for a while: keyframes may be far apart, and a camera away. To be called every [`LOOK_EVERY`].
@@ -281,9 +292,9 @@ impl Channel {
 }
 
 impl Inner {
-    fn hand_out(&mut self, unit: Unit, main: Option<usize>) {
-        let (unit, now) = (Arc::new(unit), Instant::now());
-        self.readers.iter_mut().for_each(|reader| reader.offer(&unit, now));
+    fn hand_out(&mut self, unit: Unit, following: Following, main: Option<usize>) {
+        let (now, unit) = (unit.came, Arc::new(unit));
+        self.readers.iter_mut().for_each(|reader| reader.offer(&unit, following, now));
         self.kept.add(unit, main);
     }
 }
@@ -295,7 +306,7 @@ impl Kept {
         } else if self.units.is_empty() {
             return;
         }
-        self.bytes += unit.bytes;
+        self.bytes += unit.bytes.len();
         self.units.push_back(unit);
         if self.bytes > KEPT_BYTES || self.units.len() > KEPT_ITEMS {
             *self = Self::default();
@@ -329,36 +340,40 @@ impl Joined {
     }
 
     /// All of a frame or nothing: after a frame that had no room, decoding needs a keyframe.
-    fn offer(&mut self, unit: &Arc<Unit>, now: Instant) {
-        let track = unit.track;
-        let Some((rtp, rtcp)) = self.to.channels.get(track).copied().flatten() else { return };
-        if self.to.counters.left_out.load(Relaxed) > 0 {
-            self.sums.discarded.fetch_add(self.to.counters.left_out.swap(0, Relaxed), Relaxed);
+    fn offer(&mut self, unit: &Arc<Unit>, following: Following, now: Instant) {
+        let Reader { channels, queue, counters, idle, .. } = &self.to;
+        let Some((rtp, rtcp)) = channels.get(unit.track).copied().flatten() else { return };
+        if counters.left_out.load(Relaxed) > 0 {
+            self.sums.discarded.fetch_add(counters.left_out.swap(0, Relaxed), Relaxed);
         }
-        match self.waits[track] {
+        let taken = &mut self.tracks[unit.track];
+        match taken.wait {
             Wait::Begin if !unit.keyframe => return,
             Wait::GoOn if !unit.keyframe => return self.discard(unit),
             _ => {}
         }
-        let report = unit.report.is_some() && now >= self.reports_due[track];
-        let queued = self.to.counters.queued.load(Relaxed);
-        let has_room = queued == 0 || queued + unit.bytes <= QUEUE_BYTES;
-        // Counted first: the writer takes it off again as soon as the unit is written.
-        self.to.counters.queued.fetch_add(unit.bytes, Relaxed);
-        let outgoing = Outgoing::Unit { rtp, rtcp, unit: Arc::clone(unit), report, video: self.video[track] };
-        if !has_room || self.to.queue.try_send(outgoing).is_err() {
-            self.to.counters.queued.fetch_sub(unit.bytes, Relaxed);
+        let report = unit.report.is_some() && now >= taken.report_due;
+        // Counted first: it is taken off again as soon as the unit is written.
+        let queued = counters.queued.fetch_add(unit.bytes.len(), Relaxed);
+        let outgoing = Outgoing::Unit { rtp, rtcp, unit: Arc::clone(unit), report, video: taken.video };
+        let is_given = match following {
+            _ if queued > 0 && queued + unit.bytes.len() > QUEUE_BYTES => false,
+            Following::Later => idle.write(outgoing, queue, &counters.queued),
+            Following::AtOnce => queue.try_send(outgoing).is_ok(),
+        };
+        if !is_given {
+            counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
             return self.discard(unit);
         }
-        self.to.counters.packets.fetch_add(unit.packets.len() as u64, Relaxed);
-        self.sums.packets.fetch_add(unit.packets.len() as u64, Relaxed);
+        counters.packets.fetch_add(unit.packets, Relaxed);
+        self.sums.packets.fetch_add(unit.packets, Relaxed);
         if report {
-            self.reports_due[track] = now + REPORT_PERIOD;
+            taken.report_due = now + REPORT_PERIOD;
         }
-        self.waits[track] = Wait::No;
+        taken.wait = Wait::No;
         self.got_nothing = false;
         // One that is slow for good gets some frames now and then: that is no news each time.
-        if self.behind && !self.waits.contains(&Wait::GoOn) && !self.is_half_full() {
+        if self.behind && self.tracks.iter().all(|taken| taken.wait != Wait::GoOn) && !self.is_half_full() {
             self.behind = false;
             let discarded = self.to.counters.discarded.load(Relaxed);
             tracing::info!(reader = self.id, discarded, "a reader that was behind has caught up");
@@ -367,10 +382,10 @@ impl Joined {
 
     /// Sound goes on with the next packet that has room, video at a keyframe.
     fn discard(&mut self, unit: &Unit) {
-        self.to.counters.discarded.fetch_add(unit.packets.len() as u64, Relaxed);
-        self.sums.discarded.fetch_add(unit.packets.len() as u64, Relaxed);
-        if self.video[unit.track] {
-            self.waits[unit.track] = Wait::GoOn;
+        self.to.counters.discarded.fetch_add(unit.packets, Relaxed);
+        self.sums.discarded.fetch_add(unit.packets, Relaxed);
+        if self.tracks[unit.track].video {
+            self.tracks[unit.track].wait = Wait::GoOn;
         }
         if !std::mem::replace(&mut self.behind, true) && !self.to.queue.is_closed() {
             tracing::warn!(reader = self.id, "a reader takes its packets too slowly: frames are discarded for it");

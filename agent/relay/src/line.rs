@@ -61,9 +61,9 @@ impl Line {
         let kind = Kind { track: unit.track, video: *video, keyframe: unit.keyframe };
         for left_out in newest.push(unit.came.into_std(), kind, next) {
             if let Outgoing::Unit { unit, .. } = left_out {
-                self.counters.queued.fetch_sub(unit.bytes, Relaxed);
-                self.counters.discarded.fetch_add(unit.packets.len() as u64, Relaxed);
-                self.counters.left_out.fetch_add(unit.packets.len() as u64, Relaxed);
+                self.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
+                self.counters.discarded.fetch_add(unit.packets, Relaxed);
+                self.counters.left_out.fetch_add(unit.packets, Relaxed);
             }
         }
     }
@@ -97,8 +97,8 @@ mod tests {
         assert!(written.windows(2).all(goes_on), "{written:?}");
         assert!(channel.sums.discarded.load(Relaxed) > 50, "the last ones are summed up with the next frame");
         let left = std::iter::from_fn(|| line.try_next()).count();
-        // With its header. The writer takes off what it writes.
-        assert_eq!(channel.queued(), [(written.len() + left) * 112], "bytes of what was left out are not queued");
+        // With its headers. The writer takes off what it writes.
+        assert_eq!(channel.queued(), [(written.len() + left) * 116], "bytes of what was left out are not queued");
     }
 
     #[tokio::test(start_paused = true)]

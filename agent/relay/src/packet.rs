@@ -1,8 +1,9 @@
 //! RTP and RTCP packets as readers get them: payloads as they came, headers of our own (RFC 3550). No I/O.
 
+use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes};
 use mtxfleet_ai_client::{Codec, Frame, ParameterSets};
 use tokio::time::Instant;
 
@@ -10,6 +11,9 @@ use tokio::time::Instant;
 const NTP_TO_UNIX: u64 = 2_208_988_800;
 
 pub(crate) const RTP_HEADER: usize = 12;
+
+/// `$`, channel and length, before each packet on a connection (RFC 2326, section 10.12).
+pub(crate) const PREFIX: usize = 4;
 
 /// A sender report without report blocks.
 pub(crate) const REPORT: usize = 28;
@@ -20,9 +24,10 @@ pub(crate) struct Unit {
     pub track: usize,
     /// Decoding can begin here.
     pub keyframe: bool,
-    pub packets: Vec<Bytes>,
-    /// Bytes of all packets.
-    pub bytes: usize,
+    /// As most readers get them: interleaved, on the [`usual_channel`].
+    pub bytes: Vec<u8>,
+    /// How many these are.
+    pub packets: u64,
     /// Of the first packet.
     pub sequence: u16,
     /// Of every packet, in ticks of the track's clock.
@@ -31,6 +36,20 @@ pub(crate) struct Unit {
     pub came: Instant,
     /// Goes out before the packets where one is due; `None` while the camera's time is not known.
     pub report: Option<[u8; REPORT]>,
+}
+
+/// The channel of RTP that clients ask for, as a rule. The client library takes no more than 16 tracks, so it fits.
+pub(crate) const fn usual_channel(track: usize) -> u8 {
+    2 * track as u8
+}
+
+/// Where each packet stands in interleaved `bytes`, behind its prefix.
+pub(crate) fn places(bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    let at = |start: usize| match bytes.get(start..)? {
+        [_, _, high, low, ..] => Some(start + PREFIX..start + PREFIX + usize::from(u16::from_be_bytes([*high, *low]))),
+        _ => None,
+    };
+    std::iter::successors(at(0), move |last| at(last.end))
 }
 
 /// What a track's packets are numbered with.
@@ -55,45 +74,49 @@ impl Numbering {
     pub(crate) fn unit(&mut self, frame: &Frame) -> Unit {
         let missing = frame.parameter_sets.as_ref().filter(|sets| !sets.in_frame);
         let sets: Vec<Bytes> = missing.into_iter().flat_map(ParameterSets::nal_units).collect();
-        let all = || frame.packets().map(|packet| (packet.payload, packet.marker));
+        let mut payloads: Vec<_> = frame.packets().map(|packet| (&packet.payload[..], packet.marker)).collect();
         // An access unit delimiter has to stay first.
-        let delimiters =
-            if sets.is_empty() { 0 } else { all().take_while(|(p, _)| is_delimiter(frame.codec, p)).count() };
-        let payloads = all().take(delimiters).chain(sets.iter().map(|set| (set, false))).chain(all().skip(delimiters));
-        self.number(frame.track, frame.keyframe, frame.rtp_time, frame.wall, payloads)
+        let delimiters = payloads.iter().take_while(|(payload, _)| is_delimiter(frame.codec, payload)).count();
+        payloads.splice(delimiters..delimiters, sets.iter().map(|set| (&set[..], false)));
+        self.number(frame.track, frame.keyframe, frame.rtp_time, frame.wall, &payloads)
     }
 
-    pub(crate) fn number<'a>(
+    /// `payloads` have their marker bits with them.
+    pub(crate) fn number(
         &mut self,
         track: usize,
         keyframe: bool,
         rtp_time: i64,
         wall: Option<SystemTime>,
-        payloads: impl Iterator<Item = (&'a Bytes, bool)>,
+        payloads: &[(&[u8], bool)],
     ) -> Unit {
         // The lower 32 bits: RTP times wrap.
         let timestamp = rtp_time as u32;
         self.last_timestamp = timestamp;
         let report = wall.and_then(to_ntp).map(|ntp| self.report(ntp, timestamp));
-        let sequence = self.next_sequence;
-        let packets: Vec<Bytes> = payloads.map(|(payload, marker)| self.packet(timestamp, payload, marker)).collect();
-        let bytes = packets.iter().map(Bytes::len).sum();
-        Unit { track, keyframe, packets, bytes, sequence, timestamp, came: Instant::now(), report }
+        let (sequence, mut packets) = (self.next_sequence, 0);
+        let mut bytes =
+            Vec::with_capacity(payloads.iter().map(|(payload, _)| PREFIX + RTP_HEADER + payload.len()).sum());
+        for (payload, marker) in payloads {
+            // The upstream's packets came behind such a length too, with headers at least as long.
+            let Ok(length) = u16::try_from(RTP_HEADER + payload.len()) else { continue };
+            bytes.put_slice(&[b'$', usual_channel(track)]);
+            bytes.put_u16(length);
+            self.packet(&mut bytes, timestamp, payload, *marker);
+            packets += 1;
+        }
+        Unit { track, keyframe, bytes, packets, sequence, timestamp, came: Instant::now(), report }
     }
 
-    /// Copies the payload, so that the upstream's large read buffers are not kept for it.
-    fn packet(&mut self, timestamp: u32, payload: &Bytes, marker: bool) -> Bytes {
-        let mut packet = BytesMut::with_capacity(RTP_HEADER + payload.len());
-        packet.put_u8(0x80);
-        packet.put_u8((u8::from(marker) << 7) | (self.payload_type & 0x7f));
-        packet.put_u16(self.next_sequence);
-        packet.put_u32(timestamp);
-        packet.put_u32(self.ssrc);
-        packet.put_slice(payload);
+    fn packet(&mut self, to: &mut Vec<u8>, timestamp: u32, payload: &[u8], marker: bool) {
+        to.put_slice(&[0x80, (u8::from(marker) << 7) | (self.payload_type & 0x7f)]);
+        to.put_u16(self.next_sequence);
+        to.put_u32(timestamp);
+        to.put_u32(self.ssrc);
+        to.put_slice(payload);
         self.next_sequence = self.next_sequence.wrapping_add(1);
         self.packets = self.packets.wrapping_add(1);
         self.octets = self.octets.wrapping_add(payload.len() as u32);
-        packet.freeze()
     }
 
     /// Filler data, which decoders pass over (H.264, section 7.3.2.7; H.265, section 7.3.2.8), with the numbers of the last packet.
@@ -104,7 +127,9 @@ impl Numbering {
             _ => return None,
         };
         let mut last = Self::new(self.ssrc, self.payload_type, self.next_sequence.wrapping_sub(1));
-        Some(last.packet(self.last_timestamp, &Bytes::from_static(payload), true).into())
+        let mut packet = Vec::new();
+        last.packet(&mut packet, self.last_timestamp, payload, true);
+        Some(packet)
     }
 
     /// A receiver report about nobody (RFC 3550, section 6.4.2), as who has sent nothing yet sends it.
@@ -150,8 +175,12 @@ mod tests {
     use super::*;
 
     fn numbered(numbering: &mut Numbering, rtp_time: i64, wall: Option<SystemTime>, count: usize) -> Unit {
-        let payloads = vec![Bytes::from_static(b"payload"); count];
-        numbering.number(0, true, rtp_time, wall, payloads.iter().enumerate().map(|(at, p)| (p, at + 1 == count)))
+        let payloads: Vec<_> = (1..=count).map(|number| (&b"payload"[..], number == count)).collect();
+        numbering.number(1, true, rtp_time, wall, &payloads)
+    }
+
+    fn packets(unit: &Unit) -> impl Iterator<Item = &[u8]> {
+        places(&unit.bytes).map(|place| &unit.bytes[place])
     }
 
     #[test]
@@ -160,7 +189,7 @@ mod tests {
         let first = numbered(&mut numbering, -1, None, 3);
         let second = numbered(&mut numbering, (1 << 32) + 5, None, 1);
         let sequences: Vec<_> =
-            first.packets.iter().chain(&second.packets).map(|p| u16::from_be_bytes([p[2], p[3]])).collect();
+            packets(&first).chain(packets(&second)).map(|p| u16::from_be_bytes([p[2], p[3]])).collect();
         assert_eq!(sequences, [65_534, 65_535, 0, 1]);
         assert_eq!((first.timestamp, second.timestamp), (u32::MAX, 5));
         assert_eq!((first.sequence, second.sequence), (65_534, 1));
@@ -169,9 +198,9 @@ mod tests {
     #[test]
     fn a_packet_is_the_payload_behind_a_header_of_our_own() {
         let unit = numbered(&mut Numbering::new(0x0102_0304, 96, 7), 9, None, 2);
-        assert_eq!(unit.packets[0][..], *b"\x80\x60\x00\x07\x00\x00\x00\x09\x01\x02\x03\x04payload");
-        assert_eq!(unit.packets[1][1], 0xe0, "the marker stays where it was");
-        assert_eq!(unit.bytes, 2 * (12 + 7));
+        let first = b"$\x02\x00\x13\x80\x60\x00\x07\x00\x00\x00\x09\x01\x02\x03\x04payload";
+        let last = b"$\x02\x00\x13\x80\xe0\x00\x08\x00\x00\x00\x09\x01\x02\x03\x04payload";
+        assert_eq!((unit.packets, unit.bytes), (2, [*first, *last].concat()), "the marker stays where it was");
     }
 
     #[test]

@@ -27,9 +27,10 @@ use tokio::time::timeout;
 
 use crate::channel::{Channel, Counters, QUEUE_ITEMS, Reader};
 use crate::message::{Headers as _, Incoming, MessageReader, interleaved};
+use crate::packet::usual_channel;
 use crate::streams::{JoinError, Lease, Streams};
 use crate::unread::Unread;
-use crate::writer::{self, Before, Outgoing};
+use crate::writer::{self, Before, Idle, Outgoing};
 
 /// A connection that does not play, and says nothing for this long, is closed. Told to clients, who keep the session
 /// alive more often. One that plays lives as long as it takes packets.
@@ -76,6 +77,7 @@ impl Opened {
             streams,
             queue,
             counters,
+            idle: Arc::default(),
             id,
             lease,
             is_bound,
@@ -97,7 +99,8 @@ impl Opened {
     ) {
         let Self { mut session, outgoing, before } = self;
         let (ending, counters) = (session.streams.ending(), Arc::clone(&session.counters));
-        let mut writer = tokio::spawn(writer::write_all(write, outgoing, Arc::clone(&counters), latest, before));
+        let shared = (Arc::clone(&counters), Arc::clone(&session.idle));
+        let mut writer = tokio::spawn(writer::write_all(write, outgoing, shared, latest, before));
         let (why, at_once) = tokio::select! {
             end = session.run(reader, movable) => match end {
                 End::Moved(_pause) => {
@@ -150,6 +153,7 @@ struct Session {
     streams: Arc<Streams>,
     queue: mpsc::Sender<Outgoing>,
     counters: Arc<Counters>,
+    idle: Arc<Idle>,
     /// Told to the client with its first SETUP.
     id: String,
     /// From the first DESCRIBE or SETUP on.
@@ -306,8 +310,7 @@ impl Session {
         let Some((track, ssrc)) = track.and_then(|track| Some((track, channel.ssrc(track)?))) else {
             return StatusCode::NotFound.into();
         };
-        // The client library takes no more than 16 tracks, so the channels fit.
-        let (rtp, rtcp) = channels.unwrap_or((2 * track as u8, 2 * track as u8 + 1));
+        let (rtp, rtcp) = channels.unwrap_or((usual_channel(track), usual_channel(track) + 1));
         let mut others = self.channels.iter().enumerate().filter(|(other, _)| *other != track).filter_map(|(_, c)| *c);
         if rtp == rtcp || others.any(|(a, b)| [rtp, rtcp].contains(&a) || [rtp, rtcp].contains(&b)) {
             return StatusCode::BadRequest.into();
@@ -349,6 +352,7 @@ impl Session {
             channels: self.channels.clone(),
             queue: self.queue.clone(),
             counters: Arc::clone(&self.counters),
+            idle: Arc::clone(&self.idle),
             wants_fillers: self.wants_fillers,
         }
     }

@@ -8,7 +8,7 @@ use mtxfleet_wire::fnv1a;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::packet::{RTP_HEADER, Unit};
+use crate::packet::{RTP_HEADER, Unit, places};
 
 /// From the numbers of a track to those of one reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,21 +113,18 @@ impl Position {
 }
 
 fn content(unit: &Unit) -> u64 {
-    unit.packets.iter().fold(0, |hash: u64, packet| hash.rotate_left(1) ^ fnv1a(&packet[RTP_HEADER..]))
+    places(&unit.bytes).fold(0, |hash: u64, place| hash.rotate_left(1) ^ fnv1a(&unit.bytes[place][RTP_HEADER..]))
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
-    use crate::packet::Numbering;
+    use crate::packet::{Numbering, PREFIX};
 
     #[tokio::test(start_paused = true)]
     async fn of_frames_that_are_alike_a_reader_goes_on_behind_the_one_that_came_with_his() {
         let (mut old, mut new) = (Numbering::new(1, 0, 100), Numbering::new(2, 0, 7));
-        let silence = Bytes::from_static(b"silence");
-        let unit = |of: &mut Numbering, time| Arc::new(of.number(0, true, time, None, [(&silence, true)].into_iter()));
+        let unit = |of: &mut Numbering, time| Arc::new(of.number(0, true, time, None, &[(b"silence", true)]));
         let (mut his, mut ours) = (Vec::new(), Vec::new());
         for number in 0..5 {
             tokio::time::advance(Duration::from_millis(20)).await;
@@ -137,9 +134,9 @@ mod tests {
         let position = Written { last: Some(Arc::clone(&his[2])), shift: None }.position(1);
         assert!(position.among(ours.iter(), Instant::now(), true).is_none());
         let shift = position.among(ours.iter(), Instant::now(), false).expect("it is there").shift.expect("one");
-        let mut next = ours[3].packets[0].to_vec();
+        let mut next = ours[3].bytes[PREFIX..].to_vec();
         shift.packet(&mut next);
-        assert_eq!(next, his[3].packets[0]);
+        assert_eq!(next, his[3].bytes[PREFIX..]);
         assert!(position.among(ours[..0].iter(), Instant::now(), false).is_none());
     }
 }

@@ -10,9 +10,9 @@ use mtxfleet_ai_client::{Item, Metrics, State, Status, StitchCounters, Stream, S
 use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-use crate::channel::{self, Channel};
+use crate::channel::{self, Channel, Following};
 
 /// A frame that came longer ago was held back, as those that follow a recording are: more come at once.
 const LATE: Duration = Duration::from_secs(1);
@@ -254,8 +254,13 @@ impl Streams {
         let tracks: Vec<String> = upstream.tracks().iter().map(ToString::to_string).collect();
         tracing::info!(stream = %name, ?tracks, "open");
         state.send_replace(Opening::Open(Arc::clone(&channel), upstream.watch()));
-        let why = self.forward(&name, &mut upstream, &channel, &leases).await;
-        // Who comes now opens it anew; after `forward` ended for want of readers it is gone already.
+        // In a task of its own, so that a frame does not have it looked at.
+        let tending = Arc::clone(&self).tend(name.clone(), Arc::clone(&channel), upstream.watch(), leases.clone());
+        let why = tokio::select! {
+            why = forward(&name, &mut upstream, &channel) => why,
+            Ok(why) = AbortOnDropHandle::new(tokio::spawn(tending)) => why.to_owned(),
+        };
+        // Who comes now opens it anew; after `tend` ended for want of readers it is gone already.
         self.forget(&name, &leases);
         channel.closed.cancel();
         let counted = upstream.close().await;
@@ -269,46 +274,29 @@ impl Streams {
             lost_packets = counted.lost_packets, "closed");
     }
 
-    /// Frames from the upstream to the channel, until there is a reason to stop.
-    async fn forward(
-        &self,
-        name: &StreamName,
-        upstream: &mut Stream,
-        channel: &Channel,
-        leases: &watch::Sender<usize>,
-    ) -> String {
+    /// Keeps readers who get nothing, until the stream is needed no more.
+    async fn tend(
+        self: Arc<Self>,
+        name: StreamName,
+        channel: Arc<Channel>,
+        upstream: watch::Receiver<Status>,
+        leases: watch::Sender<usize>,
+    ) -> &'static str {
         let mut unused = pin!(unused(leases.subscribe(), self.settings.linger));
         let mut look = tokio::time::interval(channel::LOOK_EVERY);
         loop {
-            let item = tokio::select! {
-                item = upstream.next() => item,
+            tokio::select! {
                 () = &mut unused => {
-                    if self.forget_unused(name, leases) {
-                        return "nobody reads it any more".to_owned();
+                    if self.forget_unused(&name, &leases) {
+                        return "nobody reads it any more";
                     }
                     unused.set(self::unused(leases.subscribe(), self.settings.linger));
-                    continue;
                 }
                 _ = look.tick() => {
-                    channel.reassure(self.settings.waits || matches!(upstream.state(), State::Live | State::Moving));
-                    continue;
+                    let delivers = matches!(upstream.borrow().state, State::Live | State::Moving);
+                    channel.reassure(self.settings.waits || delivers);
                 }
-                () = self.shutdown.cancelled() => return "the relay is ending".to_owned(),
-            };
-            match item {
-                Some(Ok(Item::Frame(frame))) => {
-                    if frame.recorded || frame.received.elapsed() >= LATE {
-                        wait_for_room(channel).await;
-                    }
-                    channel.push(&frame);
-                }
-                Some(Ok(Item::Discontinuity(gap))) => {
-                    tracing::warn!(stream = %name, track = gap.track, lost_packets = gap.lost_packets,
-                        after = gap.after, before = gap.before, kind = ?gap.kind, "frames are missing here");
-                    channel.gap(gap.track);
-                }
-                Some(Err(error)) => return error.to_string(),
-                None => return "the upstream ended".to_owned(),
+                () = self.shutdown.cancelled() => return "the relay is ending",
             }
         }
     }
@@ -347,6 +335,27 @@ impl Streams {
     #[cfg(test)]
     pub(crate) fn leases(&self, stream: &StreamName) -> Option<watch::Receiver<usize>> {
         self.lock().streams.get(stream).map(|entry| entry.leases.subscribe())
+    }
+}
+
+/// Frames from the upstream to the channel, until the upstream ends.
+async fn forward(name: &StreamName, upstream: &mut Stream, channel: &Channel) -> String {
+    loop {
+        match upstream.next().await {
+            Some(Ok(Item::Frame(frame))) => {
+                if frame.recorded || frame.received.elapsed() >= LATE {
+                    wait_for_room(channel).await;
+                }
+                channel.push(&frame, if upstream.has_more() { Following::AtOnce } else { Following::Later });
+            }
+            Some(Ok(Item::Discontinuity(gap))) => {
+                tracing::warn!(stream = %name, track = gap.track, lost_packets = gap.lost_packets,
+                    after = gap.after, before = gap.before, kind = ?gap.kind, "frames are missing here");
+                channel.gap(gap.track);
+            }
+            Some(Err(error)) => return error.to_string(),
+            None => return "the upstream ended".to_owned(),
+        }
     }
 }
 

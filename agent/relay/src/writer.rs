@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::task::Poll;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::channel::Counters;
 use crate::line::Line;
-use crate::packet::Unit;
+use crate::packet::{PREFIX, Unit, places, usual_channel};
 use crate::shift::Written;
 use crate::unread::Unread;
 
@@ -47,19 +47,82 @@ pub(crate) struct Before {
     pub next: VecDeque<Outgoing>,
 }
 
+/// A connection, and what is written to it next.
+struct Writer {
+    to: Box<dyn AsyncWrite + Send + Unpin>,
+    batch: Batch,
+}
+
+/// Where a [`Writer`] lies while nothing waits for it. Who has a frame then writes it himself: queue and task would cost half as
+/// much again as the kernel takes for it.
+#[derive(Default)]
+pub(crate) struct Idle(Mutex<Option<Writer>>);
+
+impl std::fmt::Debug for Idle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Idle").finish_non_exhaustive()
+    }
+}
+
+impl Idle {
+    /// Writes a frame at once, or else puts it into `queue`. Never waits. False where there is no room for it.
+    pub(crate) fn write(&self, frame: Outgoing, queue: &mpsc::Sender<Outgoing>, queued: &AtomicUsize) -> bool {
+        let mut idle = self.lock();
+        let Some(Writer { to, batch }) = idle.as_mut().filter(|_| queue.capacity() == queue.max_capacity()) else {
+            return queue.try_send(frame).is_ok();
+        };
+        batch.append(frame);
+        let (mut to, context) = (Pin::new(to), &mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(Ok(taken)) = to.as_mut().poll_write(context, &batch.bytes) {
+            batch.bytes.drain(..taken);
+        }
+        if batch.bytes.is_empty() && matches!(to.poll_flush(context), Poll::Ready(Ok(()))) {
+            batch.is_written(queued);
+        } else {
+            // Wakes its task for the rest, or for the error.
+            _ = queue.try_send(Outgoing::Message(Vec::new()));
+        }
+        true
+    }
+
+    /// The writer lies here until `line` has something for it.
+    #[expect(clippy::expect_used, reason = "nobody else takes it")]
+    async fn wait(&self, writer: Writer, line: &mut Line) -> (Writer, Option<Outgoing>) {
+        let (mut writer, mut next) = (Some(writer), pin!(line.next()));
+        poll_fn(|context| {
+            // Taken from the queue under this lock, so that no frame passes it.
+            let mut idle = self.lock();
+            *idle = writer.take().or_else(|| idle.take());
+            next.as_mut().poll(context).map(|next| (idle.take().expect("it lies there"), next))
+        })
+        .await
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Writer>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Writes what comes in `queue`, until the queue is closed, the connection fails, or the reader takes nothing any more. With
 /// `latest`, frames are left out for a reader that is further behind, and it is given no more than it reads.
 pub(crate) async fn write_all(
-    mut to: impl AsyncWrite + Unpin,
+    to: impl AsyncWrite + Send + Unpin + 'static,
     queue: mpsc::Receiver<Outgoing>,
-    counters: Arc<Counters>,
+    (counters, idle): (Arc<Counters>, Arc<Idle>),
     latest: Option<(Duration, Unread)>,
     Before { written, next }: Before,
 ) -> io::Result<()> {
     let (latest, mut unread) = latest.unzip();
     let mut line = Line::new(queue, Arc::clone(&counters), latest).after(next);
-    let mut batch = Batch { written, ..Batch::default() };
-    while let Some(first) = line.next().await {
+    let mut writer = Writer { to: Box::new(to), batch: Batch { written, ..Batch::default() } };
+    loop {
+        let first;
+        (writer, first) = match unread {
+            None => idle.wait(writer, &mut line).await,
+            Some(_) => (writer, line.next().await),
+        };
+        let Writer { to, batch } = &mut writer;
+        let Some(first) = first else { return to.shutdown().await };
         let picture = matches!(first, Outgoing::Unit { video: true, .. });
         batch.append(first);
         while unread.is_none()
@@ -69,9 +132,8 @@ pub(crate) async fn write_all(
         {
             batch.append(next);
         }
-        // Its memory goes to the next reader, while the processor still has it at hand.
-        let sent = write(&mut to, &std::mem::take(&mut batch.bytes)).await?;
-        counters.queued.fetch_sub(std::mem::take(&mut batch.of_units), Relaxed);
+        let sent = write(to, &batch.bytes).await?;
+        batch.is_written(&counters.queued);
         if let Some(pause) = batch.pause.take() {
             let (goes_on, ended) = oneshot::channel();
             _ = pause.send((batch.written.clone(), goes_on));
@@ -83,7 +145,6 @@ pub(crate) async fn write_all(
             unread.read(TAKES_NOTHING).await?;
         }
     }
-    to.shutdown().await
 }
 
 /// All of it, for as long as some is taken now and then. Gives its length.
@@ -99,13 +160,8 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<u
     patiently(to.flush()).await.map(|()| bytes.len())
 }
 
-/// Nearly always it is done at once, and needs no timer.
 async fn patiently<T>(writing: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let mut writing = pin!(writing);
-    if let Poll::Ready(done) = poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await {
-        return done;
-    }
-    let done = Box::pin(tokio::time::timeout(TAKES_NOTHING, writing)).await;
+    let done = tokio::time::timeout(TAKES_NOTHING, writing).await;
     done.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the reader takes no data"))?
 }
 
@@ -126,25 +182,32 @@ impl Batch {
             Outgoing::Pause(pause) => return self.pause = Some(pause),
             Outgoing::Filler { rtp, track, mut packet } => {
                 of_track(&mut self.written, track).one_more(&mut packet);
-                interleave(&mut self.bytes, rtp, &packet);
-                return;
+                return self.bytes.extend(interleaved(rtp, &packet));
             }
             Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (rtp, rtcp, unit, report),
         };
-        self.bytes.reserve(unit.bytes + 4 * unit.packets.len());
         let Written { last, shift } = of_track(&mut self.written, unit.track);
-        if let Some(report) = unit.report.as_ref().filter(|_| report)
-            && let (Some(report), Some(shift)) = (interleave(&mut self.bytes, rtcp, report), *shift)
-        {
-            shift.report(report);
+        if let Some(mut report) = unit.report.filter(|_| report) {
+            shift.inspect(|shift| shift.report(&mut report));
+            self.bytes.extend(interleaved(rtcp, &report));
         }
-        for packet in &unit.packets {
-            if let (Some(packet), Some(shift)) = (interleave(&mut self.bytes, rtp, packet), *shift) {
-                shift.packet(packet);
+        let begin = self.bytes.len();
+        self.bytes.extend_from_slice(&unit.bytes);
+        if shift.is_some() || rtp != usual_channel(unit.track) {
+            let own = &mut self.bytes[begin..];
+            for place in places(&unit.bytes) {
+                own[place.start - PREFIX + 1] = rtp;
+                shift.inspect(|shift| shift.packet(&mut own[place]));
             }
         }
-        self.of_units += unit.bytes;
+        self.of_units += unit.bytes.len();
         *last = Some(unit);
+    }
+
+    fn is_written(&mut self, queued: &AtomicUsize) {
+        // Its memory goes to the next reader, while the processor still has it at hand.
+        self.bytes = Vec::new();
+        queued.fetch_sub(std::mem::take(&mut self.of_units), Relaxed);
     }
 }
 
@@ -153,83 +216,10 @@ fn of_track(written: &mut Vec<Written>, track: usize) -> &mut Written {
     &mut written[track]
 }
 
-/// One packet, to be sent as it is.
+/// One small packet, to be sent as it is.
 pub(crate) fn interleaved(channel: u8, packet: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    interleave(&mut bytes, channel, packet);
-    bytes
-}
-
-/// RFC 2326, section 10.12. Gives the packet where it stands now.
-fn interleave<'a>(bytes: &'a mut Vec<u8>, channel: u8, packet: &[u8]) -> Option<&'a mut [u8]> {
-    // The upstream's packets came behind such a length too, with headers at least as long.
-    let length = u16::try_from(packet.len()).ok()?;
-    bytes.extend_from_slice(&[b'$', channel]);
-    bytes.extend_from_slice(&length.to_be_bytes());
-    let at = bytes.len();
-    bytes.extend_from_slice(packet);
-    Some(&mut bytes[at..])
+    [&[b'$', channel], &(packet.len() as u16).to_be_bytes(), packet].concat()
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use tokio::io::AsyncReadExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn packets_stand_behind_their_channel_and_length_and_the_report_before_them() {
-        let unit = Arc::new(Unit {
-            track: 0,
-            keyframe: true,
-            packets: vec![Bytes::from_static(b"one"), Bytes::from_static(b"three")],
-            bytes: 8,
-            sequence: 0,
-            timestamp: 0,
-            came: tokio::time::Instant::now(),
-            report: Some([7; 28]),
-        });
-        let (queue, outgoing) = mpsc::channel(8);
-        let counters = Arc::new(Counters::default());
-        counters.queued.store(16, Relaxed);
-        let send = |report| Outgoing::Unit { rtp: 2, rtcp: 3, unit: Arc::clone(&unit), report, video: true };
-        for outgoing in [Outgoing::Message(b"RTSP".to_vec()), send(true), send(false)] {
-            queue.try_send(outgoing).expect("room");
-        }
-        drop(queue);
-        let mut written = Vec::new();
-        write_all(&mut written, outgoing, Arc::clone(&counters), None, Before::default()).await.expect("written");
-        let packets = b"$\x02\x00\x03one$\x02\x00\x05three";
-        let wanted = [&b"RTSP$\x03\x00\x1c"[..], &[7; 28], packets, packets].concat();
-        assert_eq!(written, wanted);
-        assert_eq!(counters.queued.load(Relaxed), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reader_that_takes_nothing_is_given_up() {
-        let (to, _from) = tokio::io::duplex(4);
-        let (queue, outgoing) = mpsc::channel(1);
-        queue.try_send(Outgoing::Message(vec![0; 100])).expect("room");
-        let failed = write_all(to, outgoing, Arc::default(), None, Before::default()).await.expect_err("given up");
-        assert_eq!(failed.kind(), io::ErrorKind::TimedOut);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reader_that_takes_little_at_a_time_is_waited_for() {
-        let (to, mut from) = tokio::io::duplex(4);
-        let (queue, outgoing) = mpsc::channel(1);
-        queue.try_send(Outgoing::Message(vec![7; 100])).expect("room");
-        drop(queue);
-        let reading = async {
-            let mut read = Vec::new();
-            while from.read_buf(&mut read).await.expect("open") > 0 {
-                tokio::time::sleep(TAKES_NOTHING / 2).await;
-            }
-            read
-        };
-        let (written, read) = tokio::join!(write_all(to, outgoing, Arc::default(), None, Before::default()), reading);
-        written.expect("written");
-        assert_eq!(read, [7; 100]);
-    }
-}
+mod tests;

@@ -30,15 +30,18 @@ pub(crate) fn audio() -> Track {
 }
 
 impl Channel {
-    /// As [`Channel::push`], with one packet of `length` bytes whose first ones are `number`.
+    /// As [`Channel::push`], with `length` bytes whose first ones are `number`, in as few packets as can be.
     pub(crate) fn push_test_unit(&self, track: usize, keyframe: bool, number: u32, length: usize) {
-        let mut payload = number.to_be_bytes().to_vec();
-        payload.resize(length.max(4), 0);
-        let payload = Bytes::from(payload);
+        self.push_test_frame(track, keyframe, number, length, Following::Later);
+    }
+
+    pub(crate) fn push_test_frame(&self, track: usize, keyframe: bool, number: u32, length: usize, next: Following) {
+        let mut bytes = number.to_be_bytes().to_vec();
+        bytes.resize(length.max(4), 0);
+        let payloads: Vec<_> = bytes.chunks(65_000).map(|payload| (payload, true)).collect();
         let inner = &mut *self.lock();
-        let numbering = &mut inner.numberings[track];
-        let unit = numbering.number(track, keyframe, i64::from(number), None, std::iter::once((&payload, true)));
-        inner.hand_out(unit, self.main);
+        let unit = inner.numberings[track].number(track, keyframe, i64::from(number), None, &payloads);
+        inner.hand_out(unit, next, self.main);
     }
 
     /// Bytes in the queue of each reader.
@@ -50,22 +53,29 @@ impl Channel {
 pub(crate) struct Seat {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
+    idle: Arc<Idle>,
     starts: Vec<Option<Start>>,
 }
 
 impl Seat {
     pub(crate) fn join(channel: &Channel, items: usize) -> Self {
         let (sender, queue) = mpsc::channel(items);
-        let counters = Arc::<Counters>::default();
+        let (counters, idle) = <(Arc<Counters>, Arc<Idle>)>::default();
         let mut starts = Vec::new();
         let channels = channel.tracks.iter().enumerate().map(|(n, _)| Some((2 * n as u8, 2 * n as u8 + 1))).collect();
-        let reader = Reader { channels, queue: sender, counters: Arc::clone(&counters), wants_fillers: false };
+        let reader = Reader {
+            channels,
+            queue: sender,
+            counters: Arc::clone(&counters),
+            idle: Arc::clone(&idle),
+            wants_fillers: false,
+        };
         let joined = channel.join(reader, |given| {
             starts = given.to_vec();
             b"PLAY".to_vec()
         });
         joined.expect("room for the answer");
-        Self { queue, counters, starts }
+        Self { queue, counters, idle, starts }
     }
 
     /// Track and time of each unit that waits, after the answer if that still waits.
@@ -73,7 +83,7 @@ impl Seat {
         let mut taken = Vec::new();
         while let Ok(outgoing) = self.queue.try_recv() {
             if let Outgoing::Unit { unit, .. } = outgoing {
-                self.counters.queued.fetch_sub(unit.bytes, Relaxed);
+                self.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
                 taken.push((unit.track, unit.timestamp));
             }
         }
@@ -83,6 +93,11 @@ impl Seat {
     /// As the reader's connection has it.
     pub(crate) fn into_line(self, latest: Option<Duration>) -> crate::line::Line {
         crate::line::Line::new(self.queue, self.counters, latest)
+    }
+
+    /// As his session does.
+    pub(crate) async fn write_to(self, to: tokio::io::DuplexStream) -> std::io::Result<()> {
+        writer::write_all(to, self.queue, (self.counters, self.idle), None, writer::Before::default()).await
     }
 
     pub(crate) fn discarded(&self) -> u64 {
@@ -188,14 +203,15 @@ fn a_queue_is_bounded_in_bytes_and_takes_a_frame_larger_than_that_when_empty() {
     channel.push_test_unit(0, true, 3, QUEUE_BYTES / 2);
     channel.push_test_unit(0, false, 4, QUEUE_BYTES / 2);
     assert_eq!(seat.take(), [(0, 3)]);
-    assert_eq!(seat.discarded(), 2);
+    assert_eq!(seat.discarded(), 1 + (QUEUE_BYTES as u64 / 2).div_ceil(65_000));
 }
 
 #[test]
 fn what_is_kept_for_readers_to_come_is_bounded() {
     let channel = Channel::new("cam1", vec![video(), audio()]);
-    channel.push_test_unit(0, true, 1, KEPT_BYTES - 1_000);
-    channel.push_test_unit(0, false, 2, 2_000);
+    channel.push_test_unit(0, true, 1, KEPT_BYTES - 10_000);
+    assert_eq!(Seat::join(&channel, 64).take(), [(0, 1)]);
+    channel.push_test_unit(0, false, 2, 20_000);
     assert_eq!(Seat::join(&channel, 64).take(), []);
     channel.push_test_unit(0, true, 3, 100);
     (0..KEPT_ITEMS as u32).for_each(|number| channel.push_test_unit(1, true, 4 + number, 100));

@@ -129,7 +129,7 @@ impl Opened {
             let Some(unit) = unit(outgoing) else { return false };
             let Some(last) = awaited.get_mut(unit.track).filter(|last| last.is_some()) else { return true };
             last.take_if(|last| Arc::ptr_eq(last, unit));
-            self.session.counters.queued.fetch_sub(unit.bytes, Relaxed);
+            self.session.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
             false
         });
         self.before = Before { written, next: queued.into() };
