@@ -1,5 +1,6 @@
 //! What goes out on one connection.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -71,12 +72,12 @@ impl Idle {
         let Some(Writer { to, batch }) = idle.as_mut().filter(|_| queue.capacity() == queue.max_capacity()) else {
             return queue.try_send(frame).is_ok();
         };
-        batch.append(frame);
-        let (mut to, context) = (Pin::new(to), &mut Context::from_waker(Waker::noop()));
-        if let Poll::Ready(Ok(taken)) = to.as_mut().poll_write(context, &batch.bytes) {
-            batch.bytes.drain(..taken);
-        }
-        if batch.bytes.is_empty() && matches!(to.poll_flush(context), Poll::Ready(Ok(()))) {
+        let (bytes, context) = (batch.bytes_of(&frame), &mut Context::from_waker(Waker::noop()));
+        batch.bytes = match Pin::new(&mut *to).poll_write(context, &bytes) {
+            Poll::Ready(Ok(taken)) => bytes[taken..].to_vec(),
+            Poll::Ready(Err(_)) | Poll::Pending => bytes.into_owned(),
+        };
+        if batch.bytes.is_empty() && matches!(Pin::new(to).poll_flush(context), Poll::Ready(Ok(()))) {
             batch.is_written(queued);
         } else {
             // Wakes its task for the rest, or for the error.
@@ -177,31 +178,41 @@ struct Batch {
 
 impl Batch {
     fn append(&mut self, outgoing: Outgoing) {
+        if let Outgoing::Pause(pause) = outgoing {
+            return self.pause = Some(pause);
+        }
+        let bytes = self.bytes_of(&outgoing);
+        self.bytes.extend_from_slice(&bytes);
+    }
+
+    /// As this reader is to get it; it counts as given from now on.
+    fn bytes_of<'a>(&mut self, outgoing: &'a Outgoing) -> Cow<'a, [u8]> {
         let (rtp, rtcp, unit, report) = match outgoing {
-            Outgoing::Message(message) => return self.bytes.extend_from_slice(&message),
-            Outgoing::Pause(pause) => return self.pause = Some(pause),
-            Outgoing::Filler { rtp, track, mut packet } => {
-                of_track(&mut self.written, track).one_more(&mut packet);
-                return self.bytes.extend(interleaved(rtp, &packet));
+            Outgoing::Message(message) => return message.into(),
+            Outgoing::Pause(_) => return Cow::default(),
+            Outgoing::Filler { rtp, track, packet } => {
+                let mut bytes = interleaved(*rtp, packet);
+                of_track(&mut self.written, *track).one_more(&mut bytes[PREFIX..]);
+                return bytes.into();
             }
-            Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (rtp, rtcp, unit, report),
+            Outgoing::Unit { rtp, rtcp, unit, report, video: _ } => (*rtp, *rtcp, unit, *report),
         };
         let Written { last, shift } = of_track(&mut self.written, unit.track);
-        if let Some(mut report) = unit.report.filter(|_| report) {
-            shift.inspect(|shift| shift.report(&mut report));
-            self.bytes.extend(interleaved(rtcp, &report));
-        }
-        let begin = self.bytes.len();
-        self.bytes.extend_from_slice(&unit.bytes);
+        let mut bytes = Cow::from(&unit.bytes);
         if shift.is_some() || rtp != usual_channel(unit.track) {
-            let own = &mut self.bytes[begin..];
+            let own = bytes.to_mut();
             for place in places(&unit.bytes) {
                 own[place.start - PREFIX + 1] = rtp;
                 shift.inspect(|shift| shift.packet(&mut own[place]));
             }
         }
+        if let Some(mut report) = unit.report.filter(|_| report) {
+            shift.inspect(|shift| shift.report(&mut report));
+            bytes = [&interleaved(rtcp, &report), &*bytes].concat().into();
+        }
         self.of_units += unit.bytes.len();
-        *last = Some(unit);
+        *last = Some(Arc::clone(unit));
+        bytes
     }
 
     fn is_written(&mut self, queued: &AtomicUsize) {
