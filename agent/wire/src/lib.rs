@@ -46,3 +46,7 @@ pub use verdict::*;
 
 /// Version of the records in gossip, in Redis and in events.
 pub const SCHEMA: u16 = 1;
+
+const fn is_zero(count: &u32) -> bool {
+    *count == 0
+}

@@ -289,10 +289,6 @@ pub enum CameraEnd {
     NotSeenElsewhere,
 }
 
-const fn is_zero(count: &u32) -> bool {
-    *count == 0
-}
-
 /// What a drain did, kept in Redis and shown by `mtxfleet drain --wait` at its end.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -317,7 +313,7 @@ pub struct DrainRecord {
     pub phases: Vec<PhaseTime>,
     pub legs: Vec<LegOutcome>,
     /// Legs that have ended beside those: a client that connects anew all the time makes more than are listed.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub legs_more: u32,
     /// RTSP readers without a leg id, which cannot be told, and were disconnected.
     pub readers_disconnected: u32,

@@ -22,11 +22,8 @@ pub fn rendezvous_score(key: &str, candidate: &str, weight: f64) -> f64 {
 /// What the score is made from, of the [`fnv1a`] of both: even over all 64 bits.
 #[must_use]
 pub const fn rendezvous_hash(key: u64, candidate: u64) -> u64 {
-    mix(key ^ candidate.rotate_left(32))
-}
-
-/// The finaliser of SplitMix64: FNV alone leaves the high bits of short texts alike.
-const fn mix(mut x: u64) -> u64 {
+    let mut x = key ^ candidate.rotate_left(32);
+    // The finaliser of SplitMix64: FNV alone leaves the high bits of short texts alike.
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)

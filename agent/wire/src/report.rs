@@ -56,11 +56,12 @@ impl std::fmt::Display for Role {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
     /// In service.
+    #[default]
     Active,
     /// On its way out; serves what it has, takes nothing new.
     Draining,
@@ -188,7 +189,7 @@ pub enum ServerHealth {
 }
 
 /// The part of a report that is new every second.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LoadReport {
     pub state: NodeState,
@@ -374,39 +375,8 @@ impl NodeFacts {
 impl LoadReport {
     /// Of a node in service, of which nothing else is known.
     #[must_use]
-    pub const fn unknown() -> Self {
-        Self {
-            state: NodeState::Active,
-            server: ServerHealth::Unknown,
-            cameras: None,
-            workers: None,
-            viewers: None,
-            arrived: Vec::new(),
-            inbound: None,
-            outbound: None,
-            discarded_packets: 0,
-            anybody_publishes: None,
-            rtsp_tls: false,
-            cpu: None,
-            memory: None,
-            disk_free: None,
-            capacity: Bitrate(0),
-            suspects: Vec::new(),
-            health: None,
-            redis: None,
-            protected: false,
-            declines: None,
-            joined_after: 0,
-            leaves: false,
-            unarchived: 0,
-            notes: Vec::new(),
-            waiting_settings: 0,
-            findings: Vec::new(),
-            balancers: None,
-            balancers_at: Vec::new(),
-            watch: String::new(),
-            sampled: UnixMillis(0),
-        }
+    pub fn unknown() -> Self {
+        Self::default()
     }
 
     /// Its agent finds it broken: idle perhaps, but not the least loaded.

@@ -66,7 +66,7 @@ pub struct Problem {
     /// [`Problem::CONCERNED_SAID`] of them at most.
     pub concerns: Vec<Concerned>,
     /// How many more there are.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_zero")]
     pub more: u32,
     /// One sentence.
     pub means: String,
@@ -109,10 +109,6 @@ impl HealthView {
     pub fn severity(&self) -> Severity {
         self.problems.iter().map(|problem| problem.severity).max().unwrap_or_default()
     }
-}
-
-const fn is_zero(count: &u32) -> bool {
-    *count == 0
 }
 
 /// What only the node itself can see of a problem: in its [`crate::LoadReport`], for every agent's verdict.
