@@ -97,7 +97,7 @@ impl CameraMove {
         let Some(side) = &seen.ingestion else { return actions };
         self.drain.note_cameras(seen.now, side);
         // Its owner went again after the last reader had left: there may be readers once more.
-        for camera in self.drain.cameras.values_mut().filter(|camera| camera.owner_seen.is_none()) {
+        for camera in self.drain.cameras.values_mut().filter(|camera| camera.live.owner_seen.is_none()) {
             camera.let_go = false;
         }
         self.drain.note_legs(&seen, &mut actions);
@@ -110,7 +110,7 @@ impl CameraMove {
         if let (Some(side), false) = (&late.ingestion, overdue.is_empty()) {
             blockers.extend(phase_3::cut_the_rest(&mut self.drain, &late, side, &mut actions));
         }
-        self.drain.blockers = blockers;
+        self.drain.live.blockers = blockers;
         self.strike_off(side, &given_up);
         actions
     }
@@ -156,8 +156,8 @@ impl CameraMove {
     /// When who is left of the camera that is on its way for longest is cut.
     #[must_use]
     pub fn deadline(&self) -> UnixMillis {
-        let first = self.moving.values().min().copied().unwrap_or(self.drain.begun);
-        let added = first.since(self.drain.begun) + self.drain.settings.camera_deadline;
+        let first = self.moving.values().min().copied().unwrap_or(self.drain.live.begun);
+        let added = first.since(self.drain.live.begun) + self.drain.settings.camera_deadline;
         UnixMillis(self.drain.started.0 + added.as_millis() as u64)
     }
 

@@ -16,9 +16,6 @@ const BRIDGES_GO_BACK: Duration = Duration::from_secs(10);
 pub(crate) struct CameraProgress {
     pub(crate) source: CameraSource,
     pub(crate) end: CameraEnd,
-    /// Pushed: it is here and at another node too, as `mtxfleet balancer` publishes it. So it moves as a pulled one does.
-    #[serde(skip)]
-    pub(crate) is_held: bool,
     /// Pulled: nobody reads it here any more, and MediaMTX may let go of it.
     pub(crate) let_go: bool,
     /// Pushed: when it was disconnected.
@@ -27,51 +24,44 @@ pub(crate) struct CameraProgress {
     /// What the worker lacks that lacks most, and the time between two of its frames.
     pub(crate) worker_misses_ms: Option<u64>,
     pub(crate) frame_interval_us: u64,
-    /// Since when another node has it.
     #[serde(skip)]
+    pub(crate) live: LiveCamera,
+}
+
+/// What a restarted agent finds again by itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LiveCamera {
+    /// Pushed: it is here and at another node too, as `mtxfleet balancer` publishes it. So it moves as a pulled one does.
+    pub(crate) is_held: bool,
+    /// Since when another node has it.
     pub(crate) owner_seen: Option<Mono>,
     /// Pulled: since when it delivers nothing.
-    #[serde(skip)]
     pub(crate) silent_since: Option<Mono>,
     /// Pushed: since when this node does not claim it any more.
-    #[serde(skip)]
     pub(crate) withdrawn: Option<Mono>,
-    /// Pushed: as `disconnected`; after a restart of the agent, the restart.
-    #[serde(skip)]
+    /// Pushed: as [`CameraProgress::disconnected`]; after a restart of the agent, the restart.
     pub(crate) disconnected_at: Option<Mono>,
     /// Pushed: when it was last sent away that had come back here.
-    #[serde(skip)]
     pub(crate) sent_again: Option<Mono>,
 }
 
 impl CameraProgress {
-    pub(crate) const fn new(source: CameraSource) -> Self {
+    pub(crate) fn new(source: CameraSource) -> Self {
         Self {
             source,
             end: CameraEnd::Here,
-            is_held: false,
             let_go: false,
             disconnected: None,
             away_ms: None,
             worker_misses_ms: None,
             frame_interval_us: 0,
-            owner_seen: None,
-            silent_since: None,
-            withdrawn: None,
-            disconnected_at: None,
-            sent_again: None,
+            live: LiveCamera::default(),
         }
-    }
-
-    /// Without what a restarted agent finds again by itself.
-    pub(crate) fn lasting(&self) -> Self {
-        let (owner_seen, silent_since, withdrawn, disconnected_at, is_held) = Default::default();
-        Self { is_held, owner_seen, silent_since, withdrawn, disconnected_at, ..self.clone() }
     }
 
     /// It has to be disconnected before another node can have it.
     pub(crate) fn is_cut_first(&self) -> bool {
-        self.source == CameraSource::Pushed && !self.is_held
+        self.source == CameraSource::Pushed && !self.live.is_held
     }
 
     fn outcome(&self, stream: &StreamName) -> CameraOutcome {
@@ -108,7 +98,10 @@ impl Drain {
     #[must_use]
     pub fn claims(&self, stream: &StreamName) -> bool {
         let withdrawn = |camera: &CameraProgress| {
-            camera.owner_seen.is_some() || camera.withdrawn.is_some() || camera.let_go || camera.disconnected.is_some()
+            camera.live.owner_seen.is_some()
+                || camera.live.withdrawn.is_some()
+                || camera.let_go
+                || camera.disconnected.is_some()
         };
         !self.cameras.get(stream).is_some_and(withdrawn)
     }
@@ -176,11 +169,11 @@ impl Drain {
             let here = side.cameras.iter().any(|seen| seen.stream == *stream);
             if here {
                 // What is said of one that was disconnected, and is here again, is old.
-                camera.is_held =
+                camera.live.is_held =
                     camera.source == CameraSource::Pushed && owner.is_some() && camera.disconnected.is_none();
             }
             let is_elsewhere = owner.is_some() && !(here && camera.is_cut_first());
-            camera.owner_seen = is_elsewhere.then(|| camera.owner_seen.unwrap_or(now));
+            camera.live.owner_seen = is_elsewhere.then(|| camera.live.owner_seen.unwrap_or(now));
             if let (Some(owner), false) = (owner, here) {
                 has_moved |= !matches!(camera.end, CameraEnd::At(_));
                 camera.end = CameraEnd::At(owner.node.clone());

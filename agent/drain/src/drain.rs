@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::action::Action;
 use crate::blockers::Blocker;
-use crate::cameras::CameraProgress;
+use crate::cameras::{CameraProgress, LiveCamera};
 use crate::leg::LegProgress;
 use crate::observation::Observation;
 use crate::phase_3_worker_migration::forget_disconnected;
@@ -91,37 +91,34 @@ pub struct Drain {
     pub(crate) moved_after: Duration,
     /// Wall time at which the phase was entered, for [`Drain::resume`] only.
     pub(crate) phase_entered_wall: UnixMillis,
-    /// When its machine is gone, whatever is left on it, where that is known.
-    #[serde(skip)]
-    pub(crate) gone: Option<Mono>,
-    /// The same in wall time, for [`Drain::resume`] only.
+    /// [`Live::gone`] in wall time, for [`Drain::resume`] only.
     #[serde(default)]
     pub(crate) gone_wall: Option<UnixMillis>,
-    /// Until then load balancers that were told may send newcomers here.
-    #[serde(skip)]
-    pub(crate) newcomers_until: Mono,
-    /// The same in wall time, for [`Drain::resume`] only.
+    /// The same of [`Live::newcomers_until`].
     #[serde(default)]
     pub(crate) newcomers_until_wall: UnixMillis,
     #[serde(skip)]
+    pub(crate) live: Live,
+}
+
+/// What of a drain is not on disk.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Live {
+    /// When its machine is gone, whatever is left on it, where that is known.
+    pub(crate) gone: Option<Mono>,
+    /// Until then load balancers that were told may send newcomers here.
+    pub(crate) newcomers_until: Mono,
     pub(crate) begun: Mono,
-    #[serde(skip)]
     pub(crate) phase_entered: Mono,
     /// Spent in this phase before the agent was restarted.
-    #[serde(skip)]
     pub(crate) spent_before: Duration,
-    #[serde(skip)]
     pub(crate) blockers: Vec<Blocker>,
     /// Sessions that were asked to end, and when, so that none is asked at every look.
-    #[serde(skip)]
     pub(crate) disconnecting: BTreeMap<String, Mono>,
     /// Sessions of viewers at the last look, with their streams.
-    #[serde(skip)]
     pub(crate) viewers_here: BTreeMap<String, String>,
     /// Most legs, readers and viewers at one look in this phase: what the pace of disconnections is worked out from.
-    #[serde(skip)]
     pub(crate) most_here: usize,
-    #[serde(skip)]
     pub(crate) over: bool,
 }
 
@@ -147,18 +144,9 @@ impl Drain {
             cameras: BTreeMap::new(),
             moved_after: Duration::ZERO,
             phase_entered_wall: wall,
-            gone: None,
             gone_wall: None,
-            newcomers_until: Mono::default(),
             newcomers_until_wall: UnixMillis::default(),
-            begun: now,
-            phase_entered: now,
-            spent_before: Duration::ZERO,
-            blockers: Vec::new(),
-            disconnecting: BTreeMap::new(),
-            viewers_here: BTreeMap::new(),
-            most_here: 0,
-            over: false,
+            live: Live { begun: now, phase_entered: now, ..Live::default() },
         };
         (drain, vec![Action::PhaseEntered(Phase::PreNotification)])
     }
@@ -167,12 +155,12 @@ impl Drain {
     /// deadline: the phase gets a fair rest of it, since nothing could go on meanwhile. Notices that were not acknowledged
     /// and orders are said again.
     pub fn resume(&mut self, now: Mono, wall: UnixMillis) -> Vec<Action> {
-        self.begun = now;
-        self.phase_entered = now;
+        self.live.begun = now;
+        self.live.phase_entered = now;
         let most = self.progress() + transition::deadline(self, self.phase) / 2;
-        self.spent_before = wall.since(self.phase_entered_wall).min(most);
-        self.gone = self.gone_wall.map(|gone| now + gone.since(wall));
-        self.newcomers_until = now + self.newcomers_until_wall.since(wall);
+        self.live.spent_before = wall.since(self.phase_entered_wall).min(most);
+        self.live.gone = self.gone_wall.map(|gone| now + gone.since(wall));
+        self.live.newcomers_until = now + self.newcomers_until_wall.since(wall);
         for leg in self.legs.values_mut() {
             leg.asked = false;
         }
@@ -182,10 +170,10 @@ impl Drain {
     /// Goes on as far as it can with what is seen now.
     pub fn observe(&mut self, seen: &Observation) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.over {
+        if self.live.over {
             return actions;
         }
-        if let (Some(gone), None) = (self.gone, self.gone_wall) {
+        if let (Some(gone), None) = (self.live.gone, self.gone_wall) {
             let left = u64::try_from(gone.since(seen.now).as_millis()).unwrap_or(u64::MAX);
             self.gone_wall = Some(UnixMillis(seen.wall.0.saturating_add(left)));
         }
@@ -241,12 +229,12 @@ impl Drain {
     /// # Errors
     /// `Err(phase)` when it is too late; the drain then goes on unchanged.
     pub fn cancel(&mut self, now: Mono, wall: UnixMillis) -> Result<Vec<Action>, Phase> {
-        if self.over || !transition::can_be_cancelled(self.phase) {
+        if self.live.over || !transition::can_be_cancelled(self.phase) {
             return Err(self.phase);
         }
-        let waiting_for = self.blockers.iter().map(ToString::to_string).collect();
+        let waiting_for = self.live.blockers.iter().map(ToString::to_string).collect();
         transition::note(self, self.spent_in_phase(now), false, waiting_for);
-        self.over = true;
+        self.live.over = true;
         Ok(vec![Action::Cancelled(self.record(wall, DrainOutcome::Cancelled))])
     }
 
@@ -343,7 +331,7 @@ impl Drain {
         });
         let streams: BTreeMap<StreamName, Vec<u8>> = streams.collect();
         let pushed = streams.keys().filter(|stream| publishes(stream)).cloned().collect();
-        let waits = self.blockers.iter().map(Blocker::gist);
+        let waits = self.live.blockers.iter().map(Blocker::gist);
         DrainReport {
             id: self.order.drain.clone(),
             phase: self.phase,
@@ -351,7 +339,7 @@ impl Drain {
             deadline: self.deadline(),
             moving,
             waiting_for: waits.take(DrainReport::WAITS_SAID).collect(),
-            waiting_more: self.blockers.len().saturating_sub(DrainReport::WAITS_SAID) as u32,
+            waiting_more: self.live.blockers.len().saturating_sub(DrainReport::WAITS_SAID) as u32,
             streams,
             nodes,
             pushed,
@@ -371,11 +359,11 @@ impl Drain {
             seconds_left: (transition::deadline(self, self.phase) + self.progress())
                 .saturating_sub(spent)
                 .as_secs_f64(),
-            waiting_for: self.blockers.iter().map(ToString::to_string).collect(),
+            waiting_for: self.live.blockers.iter().map(ToString::to_string).collect(),
             phases: self.phases.clone(),
             legs: self.leg_outcomes(),
             cameras: self.camera_outcomes(),
-            viewers: self.viewers_here.len() as u32,
+            viewers: self.live.viewers_here.len() as u32,
             outlook: None,
             record: None,
         }
@@ -383,52 +371,43 @@ impl Drain {
 
     /// What there is to say while a phase waits for its first look at MediaMTX: as a rule that comes at once.
     pub(crate) fn silence(&self, now: Mono) -> Vec<Blocker> {
-        let is_silent = now.since(self.phase_entered) >= SILENT_AFTER;
+        let is_silent = now.since(self.live.phase_entered) >= SILENT_AFTER;
         is_silent.then_some(Blocker::ServerSilent).into_iter().collect()
     }
 
     pub(crate) fn spent_in_phase(&self, now: Mono) -> Duration {
-        now.since(self.phase_entered) + self.spent_before
+        now.since(self.live.phase_entered) + self.live.spent_before
     }
 
     /// The pace of disconnections may need longer than the deadline leaves: never all at once. Of all that were here in
     /// this phase, not of those left: else the time would run out twice as fast as they go.
     pub(crate) fn grace_for_disconnects(&self) -> Duration {
-        Duration::from_secs_f64(self.most_here as f64 / self.settings.disconnects_per_second.max(0.1) + 2.0)
+        Duration::from_secs_f64(self.live.most_here as f64 / self.settings.disconnects_per_second.max(0.1) + 2.0)
     }
 
     /// What a restarted agent needs of it: equal as long as nothing has to be written to disk again.
     #[must_use]
     pub fn lasting(&self) -> Self {
-        Self {
-            gone: None,
-            newcomers_until: Mono::default(),
-            begun: Mono::default(),
-            phase_entered: Mono::default(),
-            spent_before: Duration::ZERO,
-            blockers: Vec::new(),
-            disconnecting: BTreeMap::new(),
-            viewers_here: BTreeMap::new(),
-            most_here: 0,
-            cameras: self.cameras.iter().map(|(stream, camera)| (stream.clone(), camera.lasting())).collect(),
-            ..self.clone()
-        }
+        let mut lasting = Self { live: Live::default(), ..self.clone() };
+        lasting.cameras.values_mut().for_each(|camera| camera.live = LiveCamera::default());
+        lasting
     }
 
     pub(crate) fn note_readers(&mut self, seen: &Observation) {
         if seen.looked.is_some() {
             let viewers = seen.viewers.iter().map(|viewer| (viewer.session.clone(), viewer.stream.clone()));
-            let here = std::mem::replace(&mut self.viewers_here, viewers.collect());
-            let left = here.iter().filter(|(viewer, _)| !self.viewers_here.contains_key(*viewer));
-            let left = left.filter(|(viewer, _)| !self.disconnecting.contains_key(*viewer));
+            let here = std::mem::replace(&mut self.live.viewers_here, viewers.collect());
+            let left = here.iter().filter(|(viewer, _)| !self.live.viewers_here.contains_key(*viewer));
+            let left = left.filter(|(viewer, _)| !self.live.disconnecting.contains_key(*viewer));
             // Of a camera that was sent on MediaMTX disconnects them.
             let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_sent_on(stream));
             self.viewers_disconnected += cut.len() as u32;
             self.viewers_left += left.len() as u32;
-            forget_disconnected(&mut self.disconnecting, seen, self.settings.disconnects_per_second);
+            forget_disconnected(&mut self.live.disconnecting, seen, self.settings.disconnects_per_second);
             let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
             let theirs: usize = cameras.map(|camera| 1 + camera.pulls.len()).sum();
-            self.most_here = self.most_here.max(seen.legs.len() + seen.readers.len() + seen.viewers.len() + theirs);
+            self.live.most_here =
+                self.live.most_here.max(seen.legs.len() + seen.readers.len() + seen.viewers.len() + theirs);
         }
     }
 

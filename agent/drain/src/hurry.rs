@@ -21,8 +21,8 @@ impl Drain {
     /// The machine is gone in `left`. What fits stays as it is, and no deadline grows.
     pub fn hurry(&mut self, now: Mono, left: Duration) {
         self.settings = self.settings.within(left, self.ingestion);
-        if self.gone.is_none_or(|known| now + left < known) {
-            (self.gone, self.gone_wall) = (Some(now + left), None);
+        if self.live.gone.is_none_or(|known| now + left < known) {
+            (self.live.gone, self.gone_wall) = (Some(now + left), None);
         }
     }
 
@@ -37,11 +37,11 @@ impl Drain {
 
     /// When what takes `rest` has to begin; `None`: there is time.
     pub(crate) fn latest(&self, rest: Duration) -> Option<Mono> {
-        self.gone.map(|gone| Mono(gone.0.saturating_sub(rest + GRACES + LAST_WORDS)))
+        self.live.gone.map(|gone| Mono(gone.0.saturating_sub(rest + GRACES + LAST_WORDS)))
     }
 
     pub(crate) fn is_out_of_time(&self, now: Mono) -> bool {
-        self.gone.is_some_and(|gone| now + LAST_WORDS >= gone)
+        self.live.gone.is_some_and(|gone| now + LAST_WORDS >= gone)
     }
 }
 

@@ -15,16 +15,16 @@ use crate::observation::Observation;
 
 impl Drain {
     pub(crate) fn note_newcomers(&mut self, seen: &Observation) {
-        let is_news = |until: &Mono| *until > seen.now && *until != self.newcomers_until;
+        let is_news = |until: &Mono| *until > seen.now && *until != self.live.newcomers_until;
         if let Some(until) = seen.newcomers_until.filter(is_news) {
-            self.newcomers_until = until;
+            self.live.newcomers_until = until;
             self.newcomers_until_wall = UnixMillis(seen.wall.0 + until.since(seen.now).as_millis() as u64);
         }
     }
 
     /// Whether a session that comes is no sign of a balancer that has not heard.
     pub(crate) fn expects_newcomers(&self, now: Mono) -> bool {
-        self.newcomers_until > now
+        self.live.newcomers_until > now
     }
 
     /// Why nobody is to be cut in the third phase yet.
@@ -34,14 +34,18 @@ impl Drain {
         let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
         let mut publishers = cameras.filter(|camera| camera.source == CameraSource::Pushed);
         let spares_somebody = !seen.readers.is_empty() || publishers.next().is_some();
-        let waits = !left.is_zero() && (spares_somebody || until == self.newcomers_until);
+        let waits = !left.is_zero() && (spares_somebody || until == self.live.newcomers_until);
         waits.then_some(Blocker::NewcomersSent { left_ms: left.as_millis() as u64 })
     }
 
     /// What will have been spent of this phase when people may be cut; zero where nobody who is cut is sent back.
     pub(crate) fn spared(&self) -> Duration {
         let until = self.spared_until();
-        if until > self.phase_entered { until.since(self.phase_entered) + self.spent_before } else { Duration::ZERO }
+        if until > self.live.phase_entered {
+            until.since(self.live.phase_entered) + self.live.spent_before
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// How long viewers have in the fourth phase, the cut included.
@@ -59,7 +63,7 @@ impl Drain {
 
     fn spared_until(&self) -> Mono {
         let latest = self.latest(self.rest(self.phase));
-        latest.map_or(self.newcomers_until, |latest| latest.min(self.newcomers_until))
+        latest.map_or(self.live.newcomers_until, |latest| latest.min(self.live.newcomers_until))
     }
 
     /// What the drain may take from the moment on at which people are cut in this phase.

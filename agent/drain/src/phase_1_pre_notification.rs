@@ -14,7 +14,7 @@ use crate::transition::Step;
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, _actions: &mut Vec<Action>) -> Step {
     // A look from before the order may miss a worker that came since.
-    if seen.looked.is_none_or(|looked| looked <= drain.begun) {
+    if seen.looked.is_none_or(|looked| looked <= drain.live.begun) {
         return Step::Wait(drain.silence(seen.now));
     }
     let silent = drain.legs.iter().filter(|(_, leg)| leg.end == LegEnd::Here && !leg.acknowledged);

@@ -59,7 +59,7 @@ const MISSING_AT_MOST: usize = 3;
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.phase_entered) {
+    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
         return Step::Wait(drain.silence(seen.now));
     }
     let is_late = drain.without_progress(seen.now) >= drain.settings.camera_deadline;
@@ -87,7 +87,7 @@ fn lost(drain: &Drain) -> Option<Blocker> {
 
 /// Cameras that deliver here and at no other node.
 fn homeless(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
-    let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.owner_seen.is_some());
+    let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
     let homeless = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
     homeless.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
@@ -158,13 +158,13 @@ impl Orders {
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.is_cut_first()) else { return };
         let silent_since = match camera.available {
             true => None,
-            false => Some(progress.silent_since.unwrap_or(seen.now)),
+            false => Some(progress.live.silent_since.unwrap_or(seen.now)),
         };
-        progress.silent_since = silent_since;
+        progress.live.silent_since = silent_since;
         // Taken back where its owner went before MediaMTX has let go: nobody else delivers it.
-        progress.let_go &= progress.owner_seen.is_some();
+        progress.let_go &= progress.live.owner_seen.is_some();
         // Nobody reads it here, or nobody can while another has it.
-        if progress.let_go || (progress.owner_seen.is_some() && !camera.available && !progress.is_held) {
+        if progress.let_go || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
             progress.let_go = true;
             blockers.push(Blocker::LettingGo { stream: stream.clone() });
             return;
@@ -177,7 +177,7 @@ impl Orders {
             }
             return;
         }
-        let (Some(owner), Some(since)) = (owner, progress.owner_seen) else {
+        let (Some(owner), Some(since)) = (owner, progress.live.owner_seen) else {
             blockers.push(Blocker::NoNextOwner { stream: stream.clone() });
             return;
         };
@@ -203,7 +203,7 @@ impl Orders {
             return;
         }
         match drain.cameras.get_mut(stream) {
-            Some(progress) if !progress.is_held => progress.let_go = true,
+            Some(progress) if !progress.live.is_held => progress.let_go = true,
             _ => _ = disconnect_some(drain, seen.now, camera.session.iter().cloned(), actions),
         }
         blockers.push(Blocker::LettingGo { stream: stream.clone() });
@@ -290,7 +290,7 @@ fn send_away(
             waiting.extend(session.map(|session| (stream.clone(), session)));
             continue;
         }
-        let gone_for = seen.now.since(*camera.disconnected_at.get_or_insert(seen.now));
+        let gone_for = seen.now.since(*camera.live.disconnected_at.get_or_insert(seen.now));
         match session {
             None if camera.away_ms.is_some() => returned += 1,
             None if gone_for >= CAMERA_PATIENCE => {
@@ -301,10 +301,10 @@ fn send_away(
             session => {
                 away += usize::from(gone_for < CAMERA_PATIENCE);
                 on_their_way += usize::from(gone_for < BACK_SOON);
-                let is_new = session.as_ref().is_some_and(|session| !drain.disconnecting.contains_key(session));
-                let last = camera.sent_again.or(camera.disconnected_at);
+                let is_new = session.as_ref().is_some_and(|session| !drain.live.disconnecting.contains_key(session));
+                let last = camera.live.sent_again.or(camera.live.disconnected_at);
                 if !is_new || last.is_some_and(|last| seen.now.since(last) >= RETURNS_HERE_FOR) {
-                    camera.sent_again = if is_new { Some(seen.now) } else { camera.sent_again };
+                    camera.live.sent_again = if is_new { Some(seen.now) } else { camera.live.sent_again };
                     again.extend(session);
                 }
                 blockers.push(Blocker::CameraAway { stream: stream.clone(), for_ms: gone_for.as_millis() as u64 });
@@ -319,7 +319,7 @@ fn send_away(
             .cameras
             .values_mut()
             .filter(|camera| camera.disconnected.is_none())
-            .for_each(|camera| camera.withdrawn = None);
+            .for_each(|camera| camera.live.withdrawn = None);
         return;
     }
     let at_once = |returned: usize| (1 + MORE_FOR_EACH_RETURN * returned).min(AWAY_AT_MOST);
@@ -327,12 +327,12 @@ fn send_away(
     for (place, (stream, session)) in waiting.into_iter().enumerate() {
         let Some(camera) = drain.cameras.get_mut(&stream) else { continue };
         // The claim goes before the camera does: else distribution nodes would be sent here once more, in vain.
-        camera.withdrawn = (place < next).then(|| camera.withdrawn.unwrap_or(seen.now));
-        if room > 0 && camera.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
+        camera.live.withdrawn = (place < next).then(|| camera.live.withdrawn.unwrap_or(seen.now));
+        if room > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
             let asked = actions.len();
             disconnect_some(drain, seen.now, std::iter::once(session), actions);
             if let Some(camera) = drain.cameras.get_mut(&stream).filter(|_| actions.len() > asked) {
-                (camera.disconnected, camera.disconnected_at) = (Some(seen.wall), Some(seen.now));
+                (camera.disconnected, camera.live.disconnected_at) = (Some(seen.wall), Some(seen.now));
                 room -= 1;
                 blockers.push(Blocker::CameraAway { stream, for_ms: 0 });
                 continue;
@@ -349,7 +349,7 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
         if let Some(camera) = drain.cameras.get_mut(stream)
             && camera.source == CameraSource::Pushed
             && camera.away_ms.is_none()
-            && let (Some(gone), Some(gone_at), false) = (camera.disconnected, camera.disconnected_at, here)
+            && let (Some(gone), Some(gone_at), false) = (camera.disconnected, camera.live.disconnected_at, here)
         {
             // By the new owner's clock, which may differ; at most what this node waited.
             let waited = seen.now.since(gone_at).as_millis() as u64;
@@ -362,7 +362,7 @@ fn note_returns(drain: &mut Drain, seen: &Observation, side: &IngestionSide) {
 /// Workers whose camera is back, and who have not said yet what they did not get.
 fn counts_awaited(drain: &Drain, seen: &Observation) -> Vec<Blocker> {
     let awaited = drain.legs.values().filter(|leg| {
-        let camera = drain.cameras.get(&leg.stream).and_then(|camera| camera.owner_seen);
+        let camera = drain.cameras.get(&leg.stream).and_then(|camera| camera.live.owner_seen);
         let lately = camera.is_some_and(|back| seen.now.since(back) < COUNT_PATIENCE);
         leg.end == LegEnd::CameraLeft && leg.acknowledged && leg.counters.is_none() && lately
     });

@@ -24,7 +24,7 @@ const USUAL_BITRATE: Bitrate = Bitrate(4_000_000);
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.phase_entered) {
+    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
         return Step::Wait(drain.silence(seen.now));
     }
     if drain.without_progress(seen.now) >= drain.settings.worker_deadline {
@@ -62,7 +62,7 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             continue;
         }
         let Some(notice) = drain.notice(&leg.leg, &seen.candidates) else { continue };
-        let patient = seen.now.since(drain.begun) < drain.settings.warm_patience;
+        let patient = seen.now.since(drain.live.begun) < drain.settings.warm_patience;
         let warm = notice.candidates.iter().any(|c| c.warm);
         if (patient && !warm) || notice.candidates.is_empty() {
             let first_choice = notice.candidates.first().map(|c| c.node.clone());
@@ -143,23 +143,23 @@ pub(crate) fn disconnect_some(
 ) -> u32 {
     let pace = drain.settings.disconnects_per_second.max(0.1);
     let window = pace_window(pace);
-    let lately = drain.disconnecting.values().filter(|asked| now.since(**asked) < window).count();
+    let lately = drain.live.disconnecting.values().filter(|asked| now.since(**asked) < window).count();
     let mut budget = (pace.max(1.0) as usize).saturating_sub(lately);
     let mut first_time = 0;
     // One that does not end must not take the turn of those that nobody asked yet.
     let (again, never): (Vec<String>, Vec<String>) =
-        sessions.partition(|session| drain.disconnecting.contains_key(session));
+        sessions.partition(|session| drain.live.disconnecting.contains_key(session));
     for session in never.into_iter().chain(again) {
         if budget == 0 {
             break;
         }
-        let asked = drain.disconnecting.get(&session).copied();
+        let asked = drain.live.disconnecting.get(&session).copied();
         if asked.is_some_and(|asked| now.since(asked) < ASK_AGAIN) {
             continue;
         }
         budget -= 1;
         first_time += u32::from(asked.is_none());
-        drain.disconnecting.insert(session.clone(), now);
+        drain.live.disconnecting.insert(session.clone(), now);
         actions.push(Action::Disconnect { session });
     }
     first_time

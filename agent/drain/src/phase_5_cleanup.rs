@@ -21,7 +21,7 @@ use crate::transition::Step;
 const COUNT_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.phase_entered) {
+    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
         return Step::Wait(drain.silence(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
     }
     let legs = seen.legs.iter().map(|leg| &leg.session);
@@ -42,7 +42,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
 /// The last pictures are written when the phase begins: an earlier look says nothing of them.
 fn unarchived(drain: &Drain, seen: &Observation) -> Option<Blocker> {
     let archived = seen.archived.as_ref()?;
-    let is_all = archived.left == 0 && archived.looked >= drain.phase_entered;
+    let is_all = archived.left == 0 && archived.looked >= drain.live.phase_entered;
     (!is_all).then(|| Blocker::NotArchived { recordings: archived.left, why: archived.why.clone() })
 }
 

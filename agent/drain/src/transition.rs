@@ -80,12 +80,12 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
                 if drain.without_progress(seen.now) < deadline(drain, drain.phase)
                     || !drain.is_out_of_time(seen.now) && blockers.iter().any(Blocker::is_lasting) =>
             {
-                drain.blockers = blockers;
+                drain.live.blockers = blockers;
                 return;
             }
             Step::GiveUp(blockers) => {
                 let why = blockers.first().map(ToString::to_string).unwrap_or_default();
-                drain.blockers = blockers;
+                drain.live.blockers = blockers;
                 actions.extend(drain.cancel(seen.now, seen.wall).unwrap_or_default());
                 actions.push(Action::Decline(format!("its cameras have nowhere to go: {why}")));
                 return;
@@ -94,14 +94,14 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
             Step::Wait(blockers) => note(drain, spent, true, blockers.iter().map(ToString::to_string).collect()),
             Step::Done => note(drain, spent, false, Vec::new()),
         }
-        drain.blockers.clear();
+        drain.live.blockers.clear();
         match after(drain.phase) {
             Some(next) => {
                 enter(drain, next, seen.now);
                 actions.push(Action::PhaseEntered(next));
             }
             None => {
-                drain.over = true;
+                drain.live.over = true;
                 actions.push(Action::Ended(drain.record(seen.wall, mtxfleet_wire::DrainOutcome::Completed)));
                 return;
             }
@@ -111,9 +111,9 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
 
 fn enter(drain: &mut Drain, phase: Phase, now: Mono) {
     drain.phase = phase;
-    drain.phase_entered = now;
-    drain.spent_before = Duration::ZERO;
-    drain.most_here = 0;
+    drain.live.phase_entered = now;
+    drain.live.spent_before = Duration::ZERO;
+    drain.live.most_here = 0;
 }
 
 pub(crate) fn note(drain: &mut Drain, spent: Duration, timed_out: bool, waiting_for: Vec<String>) {

@@ -489,9 +489,9 @@ fn clients_that_connect_anew_all_the_time_do_not_fill_memory_or_disk() {
     let saved = serde_json::to_string(&world.drain.lasting()).expect("a drain is JSON").len();
     assert!(saved < 1_000_000, "{saved} bytes");
     assert!(
-        !world.drain.disconnecting.is_empty() && world.drain.disconnecting.len() < 50,
+        !world.drain.live.disconnecting.is_empty() && world.drain.live.disconnecting.len() < 50,
         "{} sessions",
-        world.drain.disconnecting.len()
+        world.drain.live.disconnecting.len()
     );
     let record = world.drain.record(world.wall(), mtxfleet_wire::DrainOutcome::Completed);
     assert_eq!(record.legs.len() + record.legs_more as usize, looks + 1, "all are counted");
