@@ -40,16 +40,12 @@ pub struct Order {
     pub reason: String,
     pub forced: bool,
     /// The machine is to stay when drained.
-    #[serde(default)]
     pub keep: bool,
     /// Somebody ordered it, and neither a plan nor a replacement.
-    #[serde(default)]
     pub by_hand: bool,
     /// As [`DrainRecord::ordered_by`].
-    #[serde(default)]
     pub ordered_by: Option<OrderedBy>,
     /// The plan that named the node.
-    #[serde(default)]
     pub plan: Option<PlanId>,
 }
 
@@ -75,24 +71,18 @@ pub struct Drain {
     pub(crate) readers_disconnected: u32,
     pub(crate) viewers_disconnected: u32,
     /// Viewers that left by themselves.
-    #[serde(default)]
     pub(crate) viewers_left: u32,
     /// Legs that have ended and are not in `legs` any more: what a client makes again and again is not kept for ever.
-    #[serde(default)]
     pub(crate) legs_more: u32,
     pub(crate) out_of_balancer_seconds: Option<f64>,
     /// This is an ingestion node, and these are its cameras.
-    #[serde(default)]
     pub(crate) ingestion: bool,
-    #[serde(default)]
     pub(crate) cameras: BTreeMap<StreamName, CameraProgress>,
     /// Spent in the third phase when a camera moved last: its deadline counts from there.
-    #[serde(default)]
     pub(crate) moved_after: Duration,
     /// Wall time at which the phase was entered, for [`Drain::resume`] only.
     pub(crate) phase_entered_wall: UnixMillis,
     /// [`Live::gone`] in wall time, for [`Drain::resume`] only.
-    #[serde(default)]
     pub(crate) gone_wall: Option<UnixMillis>,
     /// The same of [`Live::newcomers_until`].
     #[serde(default)]

@@ -14,10 +14,8 @@ pub struct LegProgress {
     pub worker: WorkerId,
     pub stream: StreamName,
     /// Where it reads; `None`: here.
-    #[serde(default)]
     pub at: Option<NodeId>,
     /// It reads at its camera's next owner until it can go back to a distribution node.
-    #[serde(default)]
     pub bridge: bool,
     pub acknowledged: bool,
     /// Its notice went out since this agent started: one that was killed may have recorded the leg and told nobody.
@@ -26,16 +24,13 @@ pub struct LegProgress {
     /// It was ordered to move, since this agent started.
     pub asked: bool,
     /// It was ordered to move.
-    #[serde(default)]
     pub asked_once: bool,
     /// Where its worker says it went; known before it is seen to be gone.
     pub moved_to: Option<NodeId>,
     pub end: LegEnd,
     pub counters: Option<StitchCounters>,
     /// Packets that its worker had lost before the drain, and frames that it had missed.
-    #[serde(default)]
     pub lost_before: Option<u64>,
-    #[serde(default)]
     pub missed_before: Option<u64>,
     pub extra_pause_ms: Option<u64>,
     /// Why it could not move, as its worker says; it is asked again after a while.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Deadlines and paces. A drain keeps those it began with, also over a restart of the agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DrainSettings {
     /// Phase 1 waits this long for acknowledgements.
     pub notice: Duration,
@@ -31,27 +32,12 @@ pub struct DrainSettings {
     pub cleanup_deadline: Duration,
     /// Phase 3 of an ingestion node, in place of `worker_deadline`: when no camera has moved for so long, those still here are
     /// let go.
-    #[serde(default = "camera_deadline")]
     pub camera_deadline: Duration,
     /// Phase 5 of an ingestion node waits this long for workers that may still need its recordings.
-    #[serde(default = "recording_grace")]
     pub recording_grace: Duration,
     /// A pulled camera's next owner has delivered for so long when it goes from here: until a keyframe comes there, it is recorded
     /// only here.
-    #[serde(default = "let_go_after")]
     pub let_go_after: Duration,
-}
-
-const fn camera_deadline() -> Duration {
-    Duration::from_secs(300)
-}
-
-const fn recording_grace() -> Duration {
-    Duration::from_secs(30)
-}
-
-const fn let_go_after() -> Duration {
-    Duration::from_secs(3)
 }
 
 impl Default for DrainSettings {
@@ -68,9 +54,9 @@ impl Default for DrainSettings {
             viewer_cut: Duration::from_secs(10),
             disconnects_per_second: 20.0,
             cleanup_deadline: Duration::from_secs(10),
-            camera_deadline: camera_deadline(),
-            recording_grace: recording_grace(),
-            let_go_after: let_go_after(),
+            camera_deadline: Duration::from_secs(300),
+            recording_grace: Duration::from_secs(30),
+            let_go_after: Duration::from_secs(3),
         }
     }
 }
