@@ -1,11 +1,11 @@
 //! Why a phase is not over yet, as typed reasons that are shown live.
 
-use mtxfleet_wire::{LegId, NodeId, StreamName, WorkerId};
+use mtxfleet_wire::{NodeId, StreamName, WorkerId};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Blocker {
     /// The worker has not acknowledged the notice.
-    Unacknowledged { worker: WorkerId, leg: LegId },
+    Unacknowledged { worker: WorkerId },
     /// The load balancer has not asked again since it was told.
     NotPolled { poller: String },
     /// A new session came a moment ago.
@@ -89,7 +89,7 @@ impl Blocker {
 impl std::fmt::Display for Blocker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Unacknowledged { worker, .. } => write!(f, "worker {worker} has not acknowledged"),
+            Self::Unacknowledged { worker } => write!(f, "worker {worker} has not acknowledged"),
             Self::NotPolled { poller } => write!(f, "load balancer {poller} has not polled again"),
             Self::NotQuiet { session_ago_ms } => write!(f, "no new session for {session_ago_ms} ms only"),
             Self::NewcomersSent { left_ms } => {

@@ -88,8 +88,7 @@ impl CameraMove {
         let overdue = self.past(self.drain.settings.camera_deadline, seen.now);
         if let Some(side) = &seen.ingestion {
             // Nobody is cut for a camera that no other node delivers.
-            let is_here = |stream: &StreamName| side.cameras.iter().any(|camera| camera.stream == *stream);
-            self.call_off(|stream| overdue.contains(stream) && !side.owners.contains_key(stream) && is_here(stream));
+            self.call_off(|stream| overdue.contains(stream) && !side.owners.contains_key(stream) && side.has(stream));
         }
         let seen = of_cameras(seen, |stream| self.moving.contains_key(stream));
         let late = of_cameras(&seen, |stream| overdue.contains(stream));
@@ -126,8 +125,7 @@ impl CameraMove {
         let bridges = |stream: &StreamName| {
             self.drain.legs.values().any(|leg| leg.bridge && leg.end == LegEnd::Here && leg.stream == *stream)
         };
-        let is_here = |stream: &StreamName| side.cameras.iter().any(|camera| camera.stream == *stream);
-        let over = |stream: &&StreamName| !is_here(stream) && (given_up.contains(*stream) || !bridges(stream));
+        let over = |stream: &&StreamName| !side.has(stream) && (given_up.contains(*stream) || !bridges(stream));
         let over: Vec<StreamName> = self.moving.keys().filter(over).cloned().collect();
         for stream in over {
             self.moving.remove(&stream);

@@ -166,7 +166,7 @@ impl Drain {
         let mut has_moved = false;
         for (stream, camera) in &mut self.cameras {
             let owner = side.owners.get(stream);
-            let here = side.cameras.iter().any(|seen| seen.stream == *stream);
+            let here = side.has(stream);
             if here {
                 // What is said of one that was disconnected, and is here again, is old.
                 camera.live.is_held =

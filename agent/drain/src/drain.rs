@@ -173,11 +173,7 @@ impl Drain {
         }
         self.note_legs(seen, &mut actions);
         self.note_readers(seen);
-        let phase = self.phase;
         transition::advance(self, seen, &mut actions);
-        if self.phase != phase {
-            self.phase_entered_wall = seen.wall;
-        }
         actions
     }
 
@@ -266,15 +262,6 @@ impl Drain {
         self.end_after_newcomers(UnixMillis(self.started.0 + longest.as_millis() as u64))
     }
 
-    /// Names of the load balancers that phase 2 waits for.
-    #[must_use]
-    pub fn pollers(&self, known: &BTreeSet<String>) -> BTreeSet<String> {
-        if self.settings.expected_pollers.is_empty() {
-            return known.clone();
-        }
-        self.settings.expected_pollers.iter().cloned().collect()
-    }
-
     /// Legs that are asked to move now, and streams that legs read, as many as gossip takes. Who moves must know where to; of the
     /// others those come first whose cameras go first. The rest is told as these go.
     fn told(&self, publishes: impl Fn(&StreamName) -> bool) -> (Vec<LegId>, BTreeSet<&StreamName>) {
@@ -339,23 +326,17 @@ impl Drain {
     /// What is shown live.
     #[must_use]
     pub fn view(&self, now: Mono) -> DrainView {
-        let spent = self.spent_in_phase(now);
+        let (spent, longest) = (self.spent_in_phase(now), transition::deadline(self, self.phase) + self.progress());
         DrainView {
-            drain: self.order.drain.clone(),
-            node: self.order.node.clone(),
-            started: self.started,
             phase: Some(self.phase),
             seconds_in_phase: spent.as_secs_f64(),
-            seconds_left: (transition::deadline(self, self.phase) + self.progress())
-                .saturating_sub(spent)
-                .as_secs_f64(),
+            seconds_left: longest.saturating_sub(spent).as_secs_f64(),
             waiting_for: self.live.blockers.iter().map(ToString::to_string).collect(),
             phases: self.phases.clone(),
             legs: self.leg_outcomes(),
             cameras: self.camera_outcomes(),
             viewers: self.live.viewers_here.len() as u32,
-            outlook: None,
-            record: None,
+            ..DrainView::in_no_phase(self.order.drain.clone(), self.order.node.clone(), self.started)
         }
     }
 
@@ -372,7 +353,7 @@ impl Drain {
     /// The pace of disconnections may need longer than the deadline leaves: never all at once. Of all that were here in
     /// this phase, not of those left: else the time would run out twice as fast as they go.
     pub(crate) fn grace_for_disconnects(&self) -> Duration {
-        Duration::from_secs_f64(self.live.most_here as f64 / self.settings.disconnects_per_second.max(0.1) + 2.0)
+        Duration::from_secs_f64(self.live.most_here as f64 / self.settings.pace() + 2.0)
     }
 
     /// What a restarted agent needs of it: equal as long as nothing has to be written to disk again.
@@ -393,9 +374,8 @@ impl Drain {
             let (cut, left): (Vec<_>, Vec<_>) = left.partition(|(_, stream)| self.has_sent_on(stream));
             self.viewers_disconnected += cut.len() as u32;
             self.viewers_left += left.len() as u32;
-            forget_disconnected(&mut self.live.disconnecting, seen, self.settings.disconnects_per_second);
-            let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
-            let theirs: usize = cameras.map(|camera| 1 + camera.pulls.len()).sum();
+            forget_disconnected(self, seen);
+            let theirs: usize = seen.cameras().map(|camera| 1 + camera.pulls.len()).sum();
             self.live.most_here =
                 self.live.most_here.max(seen.legs.len() + seen.readers.len() + seen.viewers.len() + theirs);
         }

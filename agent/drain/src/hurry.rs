@@ -28,8 +28,8 @@ impl Drain {
 
     /// So many are to be disconnected, from then on: faster, if the machine would be gone before that is done.
     pub(crate) fn hurry_disconnects(&mut self, from: Mono, left: usize) {
-        let pace = self.settings.disconnects_per_second;
-        let lasts = Duration::from_secs_f64(left as f64 / pace.max(0.1)) + self.settings.cleanup_deadline;
+        let pace = self.settings.pace();
+        let lasts = Duration::from_secs_f64(left as f64 / pace) + self.settings.cleanup_deadline;
         if self.latest(lasts).is_some_and(|latest| latest < from) {
             self.settings.disconnects_per_second = pace.max(DISCONNECTS_PER_SECOND);
         }
@@ -55,20 +55,16 @@ impl DrainSettings {
         }
         let time = time.saturating_sub(GRACES);
         let part = |own: Duration, of_100: u32| own.min(time * of_100 / 100);
-        let (notice, balancer_deadline, cleanup_deadline) =
-            (part(self.notice, 5), part(self.balancer_deadline, 5), part(self.cleanup_deadline, 5));
-        let (worker_deadline, camera_deadline) = (part(self.worker_deadline, 45), part(self.camera_deadline, 45));
-        let recording_grace = part(self.recording_grace, 10);
         let hurried = Self {
-            notice,
-            balancer_deadline,
-            worker_deadline,
+            notice: part(self.notice, 5),
+            balancer_deadline: part(self.balancer_deadline, 5),
+            worker_deadline: part(self.worker_deadline, 45),
             warm_patience: part(self.warm_patience, 5),
             viewer_window: Duration::ZERO,
             disconnects_per_second: self.disconnects_per_second.max(DISCONNECTS_PER_SECOND),
-            cleanup_deadline,
-            camera_deadline,
-            recording_grace,
+            cleanup_deadline: part(self.cleanup_deadline, 5),
+            camera_deadline: part(self.camera_deadline, 45),
+            recording_grace: part(self.recording_grace, 10),
             let_go_after: part(self.let_go_after, 5),
             ..self.clone()
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mtxfleet_wire::{Candidate as WireCandidate, LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
+use mtxfleet_wire::{LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
 
 use crate::action::Action;
 use crate::drain::{CANDIDATES_TOLD, Drain};
@@ -17,14 +17,8 @@ const ENDED_LEGS_KEPT: usize = 2_000;
 impl Drain {
     pub(crate) fn notice(&mut self, leg: &LegId, candidates: &[Candidate]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
-        let stream = progress.stream.clone();
-        let worker = progress.worker.clone();
-        let ranked = keep_order(&mut self.order_of_nodes, &stream, candidates);
-        let all = ranked.iter().map(|c| WireCandidate {
-            node: c.node.clone(),
-            rtsp: c.rtsp.clone(),
-            warm: c.warm.contains(&stream),
-        });
+        let (worker, stream) = (progress.worker.clone(), progress.stream.clone());
+        let all = keep_order(&mut self.order_of_nodes, &stream, candidates).into_iter().map(|node| node.told(&stream));
         // The last place is for a warm one, whichever that is by now.
         let told = all.enumerate().filter(|(place, candidate)| candidate.warm || *place < CANDIDATES_TOLD - 1);
         let candidates = told.map(|(_, candidate)| candidate).take(CANDIDATES_TOLD).collect();

@@ -31,9 +31,8 @@ impl Drain {
     pub(crate) fn spares(&self, seen: &Observation) -> Option<Blocker> {
         let until = self.spared_until();
         let left = until.since(seen.now);
-        let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
-        let mut publishers = cameras.filter(|camera| camera.source == CameraSource::Pushed);
-        let spares_somebody = !seen.readers.is_empty() || publishers.next().is_some();
+        let has_publishers = seen.cameras().any(|camera| camera.source == CameraSource::Pushed);
+        let spares_somebody = !seen.readers.is_empty() || has_publishers;
         let waits = !left.is_zero() && (spares_somebody || until == self.live.newcomers_until);
         waits.then_some(Blocker::NewcomersSent { left_ms: left.as_millis() as u64 })
     }

@@ -32,6 +32,21 @@ pub struct Observation {
     pub ingestion: Option<IngestionSide>,
 }
 
+impl Observation {
+    /// Of an ingestion node; none elsewhere.
+    pub(crate) fn cameras(&self) -> impl Iterator<Item = &ObservedCamera> {
+        self.ingestion.iter().flat_map(|side| &side.cameras)
+    }
+
+    /// Of all who are connected here.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = &String> {
+        let legs = self.legs.iter().map(|leg| &leg.session);
+        let others = self.readers.iter().chain(&self.viewers).map(|reader| &reader.session);
+        let theirs = self.cameras().flat_map(|it| it.session.iter().chain(it.pulls.iter().map(|pull| &pull.session)));
+        legs.chain(others).chain(theirs)
+    }
+}
+
 /// How far recordings are in object storage. By default: nobody has looked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Archived {
@@ -58,6 +73,12 @@ pub struct IngestionSide {
     pub owners: BTreeMap<StreamName, Owner>,
     /// Workers that still read this node's recordings, or read its cameras and are away: they may want to.
     pub recording_readers: u32,
+}
+
+impl IngestionSide {
+    pub(crate) fn has(&self, stream: &StreamName) -> bool {
+        self.cameras.iter().any(|camera| camera.stream == *stream)
+    }
 }
 
 /// A stream that this node has from its camera.
@@ -128,4 +149,11 @@ pub struct Candidate {
     pub spare: Option<Bitrate>,
     /// Streams that it has open.
     pub warm: BTreeSet<StreamName>,
+}
+
+impl Candidate {
+    /// As a worker of this stream is told of it.
+    pub(crate) fn told(&self, stream: &StreamName) -> mtxfleet_wire::Candidate {
+        mtxfleet_wire::Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
+    }
 }

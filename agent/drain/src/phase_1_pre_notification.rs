@@ -6,18 +6,16 @@
 
 use mtxfleet_wire::LegEnd;
 
-use crate::action::Action;
 use crate::blockers::Blocker;
 use crate::drain::Drain;
 use crate::observation::Observation;
 use crate::transition::Step;
 
-pub(crate) fn step(drain: &mut Drain, seen: &Observation, _actions: &mut Vec<Action>) -> Step {
+pub(crate) fn step(drain: &Drain, seen: &Observation) -> Step {
     // A look from before the order may miss a worker that came since.
     if seen.looked.is_none_or(|looked| looked <= drain.live.begun) {
         return Step::Wait(drain.silence(seen.now));
     }
-    let silent = drain.legs.iter().filter(|(_, leg)| leg.end == LegEnd::Here && !leg.acknowledged);
-    let blockers = silent.map(|(id, leg)| Blocker::Unacknowledged { worker: leg.worker.clone(), leg: id.clone() });
-    Step::wait_unless_empty(blockers.collect())
+    let silent = drain.legs.values().filter(|leg| leg.end == LegEnd::Here && !leg.acknowledged);
+    Step::wait_unless_empty(silent.map(|leg| Blocker::Unacknowledged { worker: leg.worker.clone() }).collect())
 }

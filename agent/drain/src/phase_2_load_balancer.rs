@@ -3,6 +3,8 @@
 //! A poll that is answered `drain` is one thing, a balancer that has taken it in another: so each must poll *again*.
 //! Then no new session for a while, since some balancers go on routing for long after they say that they do not.
 
+use std::collections::BTreeSet;
+
 use crate::blockers::Blocker;
 use crate::drain::Drain;
 use crate::observation::Observation;
@@ -12,7 +14,8 @@ use crate::transition::Step;
 const POLLS_NEEDED: u32 = 2;
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation) -> Step {
-    let pollers = drain.pollers(&seen.known_pollers);
+    let named: BTreeSet<String> = drain.settings.expected_pollers.iter().cloned().collect();
+    let pollers = if named.is_empty() { &seen.known_pollers } else { &named };
     let polled = |poller: &String| seen.polls_since_told.get(poller).is_some_and(|polls| polls.count >= POLLS_NEEDED);
     let mut blockers: Vec<Blocker> =
         pollers.iter().filter(|p| !polled(p)).map(|p| Blocker::NotPolled { poller: p.clone() }).collect();

@@ -31,7 +31,7 @@ use crate::action::Action;
 use crate::blockers::Blocker;
 use crate::drain::{CANDIDATES_TOLD, Drain};
 use crate::observation::{Candidate, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner};
-use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, disconnect_some};
+use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, disconnect_some, readers_go_last};
 use crate::ranking::rank;
 use crate::transition::Step;
 
@@ -120,12 +120,7 @@ pub(crate) fn lead_over(
     }
     send_away(drain, seen, side, &mut blockers, actions);
     blockers.extend(counts_awaited(drain, seen));
-    if seen.legs.is_empty() {
-        disconnect_readers(drain, seen, actions);
-    }
-    if !seen.readers.is_empty() {
-        blockers.push(Blocker::Readers { left: seen.readers.len() });
-    }
+    blockers.extend(readers_go_last(drain, seen, actions));
     blockers
 }
 
@@ -156,10 +151,7 @@ impl Orders {
     ) {
         let stream = &camera.stream;
         let Some(progress) = drain.cameras.get_mut(stream).filter(|camera| !camera.is_cut_first()) else { return };
-        let silent_since = match camera.available {
-            true => None,
-            false => Some(progress.live.silent_since.unwrap_or(seen.now)),
-        };
+        let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
         // Taken back where its owner went before MediaMTX has let go: nobody else delivers it.
         progress.let_go &= progress.live.owner_seen.is_some();
@@ -256,11 +248,7 @@ impl Orders {
             }
             (progress.asked, progress.asked_once) = (true, true);
             drain.order_of_nodes.insert(stream.clone(), nodes.iter().map(|node| node.node.clone()).collect());
-            let told = nodes.iter().take(CANDIDATES_TOLD).map(|node| WireCandidate {
-                node: node.node.clone(),
-                rtsp: node.rtsp.clone(),
-                warm: node.warm.contains(&stream),
-            });
+            let told = nodes.iter().take(CANDIDATES_TOLD).map(|node| node.told(&stream));
             self.ordered.push(notice(leg, told.collect(), MoveReason::OwnerChanged));
         }
         self.back.take(leg);
@@ -315,11 +303,8 @@ fn send_away(
     if missing >= MISSING_AT_MOST.max(returned / 10) && !waiting.is_empty() {
         blockers.push(Blocker::CamerasDoNotReturn { lost: missing });
         // They stay for now, and are to be found here.
-        drain
-            .cameras
-            .values_mut()
-            .filter(|camera| camera.disconnected.is_none())
-            .for_each(|camera| camera.live.withdrawn = None);
+        let staying = drain.cameras.values_mut().filter(|camera| camera.disconnected.is_none());
+        staying.for_each(|camera| camera.live.withdrawn = None);
         return;
     }
     let at_once = |returned: usize| (1 + MORE_FOR_EACH_RETURN * returned).min(AWAY_AT_MOST);

@@ -5,7 +5,7 @@
 //! moved. At the deadline the legs left are disconnected too, so that they come back through the stable URL. While load balancers
 //! still send newcomers here, nobody is cut (`newcomers`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_wire::{Bitrate, LegEnd, LegNotice, Mono};
@@ -35,13 +35,16 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
         blockers.push(newcomers);
         return Step::Wait(blockers);
     }
+    blockers.extend(readers_go_last(drain, seen, actions));
+    Step::wait_unless_empty(blockers)
+}
+
+/// Readers that cannot be told are disconnected once all legs have moved.
+pub(crate) fn readers_go_last(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Option<Blocker> {
     if seen.legs.is_empty() {
         disconnect_readers(drain, seen, actions);
     }
-    if !seen.readers.is_empty() {
-        blockers.push(Blocker::Readers { left: seen.readers.len() });
-    }
-    Step::wait_unless_empty(blockers)
+    (!seen.readers.is_empty()).then_some(Blocker::Readers { left: seen.readers.len() })
 }
 
 fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
@@ -61,7 +64,7 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             blockers.push(Blocker::CannotMove { worker: leg.worker.clone(), stream: leg.stream.clone(), why });
             continue;
         }
-        let Some(notice) = drain.notice(&leg.leg, &seen.candidates) else { continue };
+        let Some(mut notice) = drain.notice(&leg.leg, &seen.candidates) else { continue };
         let patient = seen.now.since(drain.live.begun) < drain.settings.warm_patience;
         let warm = notice.candidates.iter().any(|c| c.warm);
         if (patient && !warm) || notice.candidates.is_empty() {
@@ -78,18 +81,14 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             (progress.asked, progress.asked_once) = (true, true);
         }
         blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
-        batch.push(warm_first(notice));
+        // The order of nodes is kept from the notice on, but by now another may be the warm one.
+        notice.candidates.sort_by_key(|candidate| !candidate.warm);
+        batch.push(notice);
     }
     if !batch.is_empty() {
         actions.push(Action::Move(batch));
     }
     blockers
-}
-
-/// The order of nodes is kept from the notice on, but by now another may be the warm one.
-fn warm_first(mut notice: LegNotice) -> LegNotice {
-    notice.candidates.sort_by_key(|candidate| !candidate.warm);
-    notice
 }
 
 /// How much more may move at once.
@@ -141,7 +140,7 @@ pub(crate) fn disconnect_some(
     sessions: impl Iterator<Item = String>,
     actions: &mut Vec<Action>,
 ) -> u32 {
-    let pace = drain.settings.disconnects_per_second.max(0.1);
+    let pace = drain.settings.pace();
     let window = pace_window(pace);
     let lately = drain.live.disconnecting.values().filter(|asked| now.since(**asked) < window).count();
     let mut budget = (pace.max(1.0) as usize).saturating_sub(lately);
@@ -171,11 +170,8 @@ fn pace_window(pace: f64) -> Duration {
 }
 
 /// Sessions that are gone, once they do not count for the pace any more.
-pub(crate) fn forget_disconnected(asked: &mut BTreeMap<String, Mono>, seen: &Observation, pace: f64) {
-    let window = pace_window(pace.max(0.1));
-    let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
-    let theirs = cameras.flat_map(|camera| camera.session.iter().chain(camera.pulls.iter().map(|pull| &pull.session)));
-    let others = seen.readers.iter().chain(&seen.viewers).map(|reader| &reader.session);
-    let listed: BTreeSet<&String> = seen.legs.iter().map(|leg| &leg.session).chain(others).chain(theirs).collect();
-    asked.retain(|session, at| seen.now.since(*at) < window || listed.contains(session));
+pub(crate) fn forget_disconnected(drain: &mut Drain, seen: &Observation) {
+    let window = pace_window(drain.settings.pace());
+    let listed: BTreeSet<&String> = seen.sessions().collect();
+    drain.live.disconnecting.retain(|session, at| seen.now.since(*at) < window || listed.contains(session));
 }

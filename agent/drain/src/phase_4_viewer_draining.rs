@@ -27,7 +27,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let latest = window.saturating_sub(drain.settings.viewer_cut);
     let earliest = LEAVE_BY_THEMSELVES.max(drain.spared()).min(latest);
     drain.hurry_disconnects(seen.now + earliest.saturating_sub(spent), left);
-    let pace = drain.settings.disconnects_per_second.max(0.1);
+    let pace = drain.settings.pace();
     // Many viewers need more time at that pace than the cut has: it begins earlier for them, and ends later if need be.
     let cut_at = window.saturating_sub(Duration::from_secs_f64(left as f64 / pace)).clamp(earliest, latest);
     if spent < cut_at {
@@ -38,7 +38,7 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     let total = left + drain.viewers_disconnected as usize;
     let evenly = pace.min(total as f64 / drain.settings.viewer_cut.as_secs_f64());
     let due = left.saturating_sub((evenly * window.saturating_sub(spent).as_secs_f64()) as usize);
-    let sessions: Vec<String> = seen.viewers.iter().map(|viewer| viewer.session.clone()).take(due.max(1)).collect();
-    drain.viewers_disconnected += disconnect_some(drain, seen.now, sessions.into_iter(), actions);
+    let sessions = seen.viewers.iter().map(|viewer| viewer.session.clone()).take(due.max(1));
+    drain.viewers_disconnected += disconnect_some(drain, seen.now, sessions, actions);
     Step::Wait(vec![Blocker::ViewersCut { left }])
 }

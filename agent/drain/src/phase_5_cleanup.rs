@@ -24,17 +24,13 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Acti
     if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
         return Step::Wait(drain.silence(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
     }
-    let legs = seen.legs.iter().map(|leg| &leg.session);
-    let others = seen.readers.iter().chain(&seen.viewers).map(|reader| &reader.session);
-    let cameras = seen.ingestion.iter().flat_map(|side| &side.cameras);
-    let theirs = cameras.flat_map(|camera| camera.session.iter().chain(camera.pulls.iter().map(|pull| &pull.session)));
-    let left: Vec<String> = legs.chain(others).chain(theirs).cloned().collect();
+    let left = seen.sessions().count();
     let mut blockers: Vec<Blocker> =
         wanted_recordings(drain, seen).into_iter().chain(unarchived(drain, seen)).collect();
     blockers.extend(counts_awaited(drain, seen));
-    if !left.is_empty() {
-        blockers.push(Blocker::Connections { left: left.len() });
-        disconnect_some(drain, seen.now, left.into_iter(), actions);
+    if left > 0 {
+        blockers.push(Blocker::Connections { left });
+        disconnect_some(drain, seen.now, seen.sessions().cloned(), actions);
     }
     Step::wait_unless_empty(blockers)
 }

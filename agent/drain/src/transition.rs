@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{Mono, Phase, PhaseTime};
+use mtxfleet_wire::{Phase, PhaseTime};
 
 use crate::action::Action;
 use crate::blockers::Blocker;
@@ -65,7 +65,7 @@ pub(crate) fn deadline(drain: &Drain, phase: Phase) -> Duration {
 pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) {
     loop {
         let step = match drain.phase {
-            Phase::PreNotification => phase_1_pre_notification::step(drain, seen, actions),
+            Phase::PreNotification => phase_1_pre_notification::step(drain, seen),
             Phase::LoadBalancer => phase_2_load_balancer::step(drain, seen),
             Phase::WorkerMigration => match &seen.ingestion {
                 Some(side) => phase_3_camera_migration::step(drain, seen, side, actions),
@@ -97,7 +97,7 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
         drain.live.blockers.clear();
         match after(drain.phase) {
             Some(next) => {
-                enter(drain, next, seen.now);
+                enter(drain, next, seen);
                 actions.push(Action::PhaseEntered(next));
             }
             None => {
@@ -109,9 +109,9 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
     }
 }
 
-fn enter(drain: &mut Drain, phase: Phase, now: Mono) {
+fn enter(drain: &mut Drain, phase: Phase, seen: &Observation) {
     drain.phase = phase;
-    drain.live.phase_entered = now;
+    (drain.live.phase_entered, drain.phase_entered_wall) = (seen.now, seen.wall);
     drain.live.spent_before = Duration::ZERO;
     drain.live.most_here = 0;
 }
