@@ -26,18 +26,19 @@ use serde::{Deserialize, Serialize};
 
 use super::View;
 use super::outbox::Outbox;
-use admission::Pending;
+use admission::Request;
 use by_plan::ByPlan;
 use strays::Strays;
 use totals::Totals;
 pub use wishes::{Given, Wish};
 
 /// Where this node stands between in service and drained.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OwnDrain {
     pub state: NodeState,
     pub drain: Option<Drain>,
-    pending: Option<Pending>,
+    /// It waits for the registry.
+    pending: Option<Request>,
     last_record: Option<DrainRecord>,
     by_plan: ByPlan,
     /// When it last asked for its own drain, since its machine is to go.
@@ -61,21 +62,16 @@ pub enum Saved {
 
 impl OwnDrain {
     /// A drain that was saved goes on, a drained node stays out of service.
-    pub(super) fn start(saved: Option<Saved>, view: View<'_>, out: &mut Outbox) -> Self {
-        let state = NodeState::Active;
-        let (drain, pending, last_record, by_plan, asked_to_leave, refused, strays, gone, totals) = Default::default();
-        let mut own =
-            Self { state, drain, pending, last_record, by_plan, asked_to_leave, refused, strays, gone, totals };
+    pub(super) fn resume(&mut self, saved: Option<Saved>, view: View<'_>, out: &mut Outbox) {
         match saved {
             Some(Saved::Draining(mut drain)) => {
                 let actions = drain.resume(view.now.mono, view.now.wall);
-                (own.state, own.drain) = (NodeState::Draining, Some(*drain));
-                own.carry_out(actions, view, Given::default(), out);
+                (self.state, self.drain) = (NodeState::Draining, Some(*drain));
+                self.carry_out(actions, view, out);
             }
-            Some(Saved::Offline(record)) => (own.state, own.last_record) = (NodeState::Offline, Some(*record)),
+            Some(Saved::Offline(record)) => (self.state, self.last_record) = (NodeState::Offline, Some(*record)),
             None => {}
         }
-        own
     }
 
     #[must_use]

@@ -91,6 +91,7 @@ macro_rules! view {
             now: $now,
             settings: &$node.settings,
             state: $node.drain.state,
+            reaches_registry: $node.reaches_registry,
             fleet: &$node.fleet,
             server: &$node.server,
         }
@@ -112,9 +113,7 @@ impl Node {
         let cloud = settings.cloud.map(|cloud| Cloud::new(cloud, settings.replace, &settings.facts));
         let sizing = Sizing::new(leadership, controls, settings.orchestrator.take(), cloud, now.mono);
         let health = Health::new(now.mono, settings.health, Availabilities::new(None, now.wall));
-        let view = View { now, settings: &settings, state: NodeState::Active, fleet: &fleet, server: &server };
-        let drain = OwnDrain::start(saved, view, &mut out);
-        let (reaches_registry, cameras, machine, publishing) = Default::default();
+        let (reaches_registry, drain, cameras, machine, publishing) = Default::default();
         let archived = settings.archives.then(Archived::default);
         let mut node = Self {
             settings,
@@ -131,6 +130,7 @@ impl Node {
             verdict: Verdict::new(now.mono),
             out,
         };
+        node.drain.resume(saved, view!(node, now), &mut node.out);
         node.sizing.leadership.turn(now.mono, node.drain.state, &mut node.out);
         node.fleet.me_mut().peer.facts = Some(node.settings.facts.clone());
         node.note_me(now);
@@ -241,9 +241,8 @@ impl Node {
             Event::BalancerPolled { who, word } => self.publishing.balancers.polled(now.mono, who, word),
             Event::WorkerReport { report, via } => self.worker_reported(report, via),
             Event::DrainOrdered { ticket, order } if order.dry_run => {
-                let seen = self.observation(now);
-                let answer = self.drain.rehearse(ticket, &order, &seen, self.view(now), self.given());
-                self.out.push(answer);
+                let answer = self.drain.rehearse(&order, &self.observation(now), self.view(now));
+                self.out.push(Effect::Answer { ticket, answer });
             }
             Event::DrainOrdered { ticket, order } => ordered = Some(Wish::DrainByOperator { ticket, order }),
             Event::UndrainOrdered { ticket } => ordered = Some(Wish::StayByOperator { ticket: Some(ticket) }),
@@ -321,10 +320,7 @@ impl Node {
         // Where the fleet is sized another machine is launched first, and then a plan drains this one, unless it is protected from plans.
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
         let makes_way = replaced.or_else(|| self.machine.makes_way(now.wall).filter(|_| !is_planned));
-        let plan = self.sizing.plans.obeyed(role, &self.sizing.leadership).map(|plan| &**plan);
-        let renewal =
-            self.sizing.controls.renewal(role).filter(|order| !order.stopped).map_or(0, |order| order.version);
-        let mut wishes = self.drain.wishes(view!(self, now), plan, renewal, makes_way);
+        let mut wishes = self.drain.wishes(view!(self, now), &self.sizing, makes_way);
         if self.drain.state == NodeState::Active && self.is_listed_as_ending() {
             wishes.push(Wish::DrainByCloud { why: "the cloud ends its instance".to_owned(), left: None, keep: false });
         }
@@ -335,19 +331,23 @@ impl Node {
     /// One rule for them all.
     fn answer(&mut self, now: Now, wishes: impl IntoIterator<Item = Wish>) {
         for wish in wishes {
-            let given = self.given();
+            let given = Given {
+                is_protected: self.sizing.controls.is_protected(),
+                is_listed_as_ending: self.is_listed_as_ending(),
+                instance_ends: self.sizing.cloud.as_ref().is_some_and(Cloud::ends_now) || self.machine.is_leaving(),
+            };
             self.drain.answer(wish, view!(self, now), given, &mut self.out);
         }
     }
 
     /// With what is seen now; a drained node turns away who comes.
     fn step_drain(&mut self, now: Now) {
-        let given = self.given();
-        self.drain.give_up_waiting(now.mono, given, &mut self.out);
+        self.drain.give_up_waiting(now.mono, &mut self.out);
         self.publishing.balancers.follow(self.drain.state);
         if self.drain.drain.is_some() {
             let seen = self.observation(now);
-            self.drain.step(&seen, view!(self, now), given, &mut self.out);
+            let ends_drained = self.sizing.cloud.as_ref().is_some_and(Cloud::ends_drained) || self.machine.is_leaving();
+            self.drain.step(&seen, view!(self, now), ends_drained, &mut self.out);
             self.publishing.balancers.follow(self.drain.state);
         } else {
             let wish = self.drain.turn_away(view!(self, now), &mut self.out);
@@ -369,18 +369,6 @@ impl Node {
         // A list is older than what a cloud says to the machine itself.
         !self.machine.is_told()
             && own.is_some_and(|own| self.health_reports().any(|report| report.ending.contains(own)))
-    }
-
-    fn given(&self) -> Given {
-        let (sizing, cloud) = (&self.sizing, self.sizing.cloud.as_ref());
-        Given {
-            reaches_registry: self.reaches_registry,
-            is_protected: sizing.controls.is_protected(),
-            is_listed_as_ending: self.is_listed_as_ending(),
-            newest_plan: sizing.plans.of(self.settings.facts.role).map(|plan| plan.id),
-            instance_ends: cloud.is_some_and(Cloud::ends_now) || self.machine.is_leaving(),
-            ends_drained: cloud.is_some_and(Cloud::ends_drained) || self.machine.is_leaving(),
-        }
     }
 
     fn observation(&self, now: Now) -> Observation {

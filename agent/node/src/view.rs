@@ -13,6 +13,7 @@ pub struct View<'a> {
     pub settings: &'a NodeSettings,
     /// Of this node.
     pub state: NodeState,
+    pub reaches_registry: bool,
     /// This node's record among the others is of the last time that it was made anew, in this turn or the last.
     pub fleet: &'a Fleet,
     pub server: &'a Server,

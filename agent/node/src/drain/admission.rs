@@ -5,7 +5,7 @@ use std::time::Duration;
 use mtxfleet_drain::{Drain, Order};
 use mtxfleet_wire::{DrainId, DrainOrder, DrainRefusal, Mono, NodeState, PlanId, Token};
 
-use super::{Given, OwnDrain, log};
+use super::{OwnDrain, log};
 use crate::View;
 use crate::effect::Effect;
 use crate::event::{Admission, Ticket};
@@ -14,9 +14,9 @@ use crate::outbox::Outbox;
 /// The registry has this long to admit a drain.
 const ADMISSION_WITHIN: Duration = Duration::from_secs(4);
 
-/// An order that waits for the registry.
+/// An order that has no answer yet.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct Request {
     /// `None`: nobody waits for an answer.
     pub(super) ticket: Option<Ticket>,
     pub(super) order: Order,
@@ -40,16 +40,16 @@ impl OwnDrain {
         order: DrainOrder,
         plan: Option<(PlanId, Token)>,
         view: View<'_>,
-        given: Given,
         out: &mut Outbox,
     ) {
-        let refusal = self.refuses(&order, view, given.reaches_registry);
+        let refusal = self.refuses(&order, view);
         let order = Self::order_of(order, ticket.is_some(), plan.map(|(id, _)| id), view);
-        if let Some(refusal) = refusal {
-            return self.refuse(ticket, &order, refusal, view.now.mono, given, out);
-        }
         let (drain, forced) = (order.drain.clone(), order.forced);
-        if view.settings.has_registry && given.reaches_registry {
+        let request = Request { ticket, order, asked: view.now.mono };
+        if let Some(refusal) = refusal {
+            return self.refuse(request, refusal, view.now.mono, out);
+        }
+        if view.settings.has_registry && view.reaches_registry {
             let serving = view.fleet.everyone().filter(|member| member.serves(view.role()));
             out.push(Effect::Admit {
                 drain,
@@ -60,14 +60,14 @@ impl OwnDrain {
                 plan: plan.map(|(_, token)| token),
             });
             if !forced {
-                self.pending = Some(Pending { ticket, order, asked: view.now.mono });
+                self.pending = Some(request);
                 return;
             }
         }
-        self.begin(ticket, order, view, given, out);
+        self.begin(ticket, request.order, view, out);
     }
 
-    pub(super) fn refuses(&self, order: &DrainOrder, view: View<'_>, reaches_registry: bool) -> Option<DrainRefusal> {
+    pub(super) fn refuses(&self, order: &DrainOrder, view: View<'_>) -> Option<DrainRefusal> {
         let under_way =
             self.drain.as_ref().map(Drain::id).or(self.pending.as_ref().map(|pending| &pending.order.drain));
         if let Some(drain) = under_way {
@@ -84,43 +84,28 @@ impl OwnDrain {
         if serving < minimum {
             return Some(DrainRefusal::BelowMinimum { role, serving, minimum });
         }
-        (view.settings.has_registry && !reaches_registry).then_some(DrainRefusal::NoRegistry)
+        (view.settings.has_registry && !view.reaches_registry).then_some(DrainRefusal::NoRegistry)
     }
 
     /// Tells who asked; what nobody waits for is asked for again, or declined.
-    pub(super) fn refuse(
-        &mut self,
-        ticket: Option<Ticket>,
-        order: &Order,
-        refusal: DrainRefusal,
-        now: Mono,
-        given: Given,
-        out: &mut Outbox,
-    ) {
+    pub(super) fn refuse(&mut self, request: Request, refusal: DrainRefusal, now: Mono, out: &mut Outbox) {
         if self.drain.is_none() && self.pending.is_none() {
             self.gone = None;
         }
         let is_same = |known: &DrainRefusal| std::mem::discriminant(known) == std::mem::discriminant(&refusal);
-        if ticket.is_some() || !self.refused.as_ref().is_some_and(is_same) {
-            log::refused(order, &refusal);
+        if request.ticket.is_some() || !self.refused.as_ref().is_some_and(is_same) {
+            log::refused(&request.order, &refusal);
         }
-        match ticket {
+        match request.ticket {
             Some(ticket) => out.push(Effect::Answer { ticket, answer: Err(refusal) }),
             None => {
-                self.by_plan.refused(now, &refusal, given.newest_plan);
+                self.by_plan.refused(now, &refusal);
                 self.refused = Some(refusal);
             }
         }
     }
 
-    pub(super) fn admission_answered(
-        &mut self,
-        drain: &DrainId,
-        answer: Admission,
-        view: View<'_>,
-        given: Given,
-        out: &mut Outbox,
-    ) {
+    pub(super) fn admission_answered(&mut self, drain: &DrainId, answer: Admission, view: View<'_>, out: &mut Outbox) {
         let Some(pending) = self.pending.take_if(|pending| pending.order.drain == *drain) else {
             // Too late: nobody waits for it any more, and the place that it gave must not stay taken. (An order that was
             // forced waits for no answer; a drain that has begun since keeps the place, whichever order it is from.)
@@ -130,17 +115,17 @@ impl OwnDrain {
             return;
         };
         let refusal = match answer {
-            Admission::Admitted => return self.begin(pending.ticket, pending.order, view, given, out),
+            Admission::Admitted => return self.begin(pending.ticket, pending.order, view, out),
             Admission::Refused(refusal) => refusal,
             Admission::Unreachable(_) => DrainRefusal::NoRegistry,
         };
-        self.refuse(pending.ticket, &pending.order, refusal, view.now.mono, given, out);
+        self.refuse(pending, refusal, view.now.mono, out);
     }
 
     /// An order that the registry does not answer is refused.
-    pub(crate) fn give_up_waiting(&mut self, now: Mono, given: Given, out: &mut Outbox) {
+    pub(crate) fn give_up_waiting(&mut self, now: Mono, out: &mut Outbox) {
         if let Some(pending) = self.pending.take_if(|pending| now.since(pending.asked) > ADMISSION_WITHIN) {
-            self.refuse(pending.ticket, &pending.order, DrainRefusal::NoRegistry, now, given, out);
+            self.refuse(pending, DrainRefusal::NoRegistry, now, out);
         }
     }
 }

@@ -32,6 +32,8 @@ pub struct ByPlan {
     /// Since when, and when last, the drain that is wanted now was refused.
     refused: Option<(Mono, Mono)>,
     declined: Option<Declined>,
+    /// The newest plan of this node's role.
+    newest: Option<PlanId>,
     /// Plans up to this one have had their word on this node.
     done_with: Option<PlanId>,
     /// The last order to replace machines.
@@ -63,8 +65,8 @@ impl ByPlan {
         }
     }
 
-    /// The registry, or this node's own rules, refused what was wanted. `newest`: the plan that is known by now.
-    pub fn refused(&mut self, now: Mono, refusal: &DrainRefusal, newest: Option<PlanId>) {
+    /// The registry, or this node's own rules, refused what was wanted.
+    pub fn refused(&mut self, now: Mono, refusal: &DrainRefusal) {
         if let DrainRefusal::PlanSuperseded { .. } = refusal {
             // The plan of that term comes by gossip, and says what it wants of this node.
             self.refused = Some((now, now));
@@ -74,34 +76,36 @@ impl ByPlan {
         self.refused = Some((since, now));
         let passes = matches!(refusal, DrainRefusal::NoRegistry | DrainRefusal::BelowMinimum { .. });
         if !passes || now.since(since) >= GIVE_UP_AFTER {
-            self.decline(now, &refusal.to_string(), newest);
+            self.decline(now, &refusal.to_string());
         }
     }
 
     /// No plan drains this node for a while, and the orchestrator hears why.
-    pub fn decline(&mut self, now: Mono, why: &str, newest: Option<PlanId>) {
-        self.decline_for(now, why, DECLINED_FOR, newest);
+    pub fn decline(&mut self, now: Mono, why: &str) {
+        self.decline_for(now, why, DECLINED_FOR);
     }
 
     /// The drain gave itself up.
-    pub fn give_up(&mut self, now: Mono, why: &str, newest: Option<PlanId>) {
-        self.decline_for(now, why, GIVEN_UP_FOR, newest);
+    pub fn give_up(&mut self, now: Mono, why: &str) {
+        self.decline_for(now, why, GIVEN_UP_FOR);
     }
 
-    fn decline_for(&mut self, now: Mono, why: &str, lasts: Duration, newest: Option<PlanId>) {
+    fn decline_for(&mut self, now: Mono, why: &str, lasts: Duration) {
         tracing::info!("no plan drains this node for {} min: {why}", lasts.as_secs() / 60);
         self.declined = Some(Declined { why: why.to_owned(), until: now + lasts });
         self.refused = None;
-        self.done_with(newest);
+        self.done_with();
     }
 
     /// The plan that holds has had its word on this node; only a newer one can name it again.
-    pub fn done_with(&mut self, newest: Option<PlanId>) {
-        self.done_with = self.done_with.max(newest);
+    pub fn done_with(&mut self) {
+        self.done_with = self.done_with.max(self.newest);
     }
 
-    /// `plan`: the one that this node, `me`, obeys now. `renewal`: the last order to replace machines, which asks anew.
-    pub fn pass_time(&mut self, now: Mono, plan: Option<&Plan>, me: &NodeId, renewal: u64) {
+    /// `plan`: the one that this node, `me`, obeys now; `newest` may be another. `renewal`: the last order to replace machines,
+    /// which asks anew.
+    pub fn pass_time(&mut self, now: Mono, plan: Option<&Plan>, newest: Option<PlanId>, me: &NodeId, renewal: u64) {
+        self.newest = newest;
         let is_ordered = std::mem::replace(&mut self.renewal, renewal) < renewal;
         self.declined.take_if(|declined| is_ordered || now >= declined.until);
         if plan.is_some_and(|plan| !plan.drains.contains_key(me)) {

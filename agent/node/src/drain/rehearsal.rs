@@ -1,46 +1,39 @@
 //! What a drain would do now, for who asks before ordering it.
 
 use mtxfleet_drain::{Action, Drain, Observation};
-use mtxfleet_wire::{DrainOrder, DrainOutlook, DrainView, Role};
+use mtxfleet_wire::{DrainOrder, DrainOutlook, DrainRefusal, DrainView, Role};
 
-use super::{Given, OwnDrain};
+use super::OwnDrain;
 use crate::View;
 use crate::cameras::readers::readers_through;
-use crate::effect::Effect;
-use crate::event::Ticket;
 
 impl OwnDrain {
     /// Answers what a drain would do now: its first step, on what is seen, of a machine that is thrown away. The registry is not
     /// asked, since whoever it admits has a place there.
     pub(crate) fn rehearse(
         &self,
-        ticket: Ticket,
         order: &DrainOrder,
         seen: &Observation,
         view: View<'_>,
-        given: Given,
-    ) -> Effect {
-        let answer = match self.refuses(order, view, given.reaches_registry) {
-            Some(refusal) => Err(refusal),
-            None => {
-                let settings = &view.settings.drain;
-                let hurried = order.within().map(|left| settings.within(left, view.role() == Role::Ingestion));
-                let settings = hurried.unwrap_or_else(|| settings.clone());
-                let order = Self::order_of(order.clone(), true, None, view);
-                let (mut drain, _) = Drain::begin(order, settings.clone(), view.now.mono, view.now.wall);
-                let notified = drain.observe(seen).into_iter().filter_map(|action| match action {
-                    Action::Notify(legs) => Some(legs),
-                    _ => None,
-                });
-                let outlook = DrainOutlook {
-                    legs: notified.flatten().collect(),
-                    readers: seen.readers.len() as u32,
-                    readers_elsewhere: seen.ingestion.as_ref().map_or(0, |side| readers_through(view, &side.cameras)),
-                    viewer_window: settings.viewer_window.as_secs_f64(),
-                };
-                Ok(DrainView { phase: None, outlook: Some(outlook), ..drain.view(view.now.mono) })
-            }
+    ) -> Result<DrainView, DrainRefusal> {
+        if let Some(refusal) = self.refuses(order, view) {
+            return Err(refusal);
+        }
+        let settings = &view.settings.drain;
+        let hurried = order.within().map(|left| settings.within(left, view.role() == Role::Ingestion));
+        let settings = hurried.unwrap_or_else(|| settings.clone());
+        let order = Self::order_of(order.clone(), true, None, view);
+        let (mut drain, _) = Drain::begin(order, settings.clone(), view.now.mono, view.now.wall);
+        let notified = drain.observe(seen).into_iter().filter_map(|action| match action {
+            Action::Notify(legs) => Some(legs),
+            _ => None,
+        });
+        let outlook = DrainOutlook {
+            legs: notified.flatten().collect(),
+            readers: seen.readers.len() as u32,
+            readers_elsewhere: seen.ingestion.as_ref().map_or(0, |side| readers_through(view, &side.cameras)),
+            viewer_window: settings.viewer_window.as_secs_f64(),
         };
-        Effect::Answer { ticket, answer }
+        Ok(DrainView { phase: None, outlook: Some(outlook), ..drain.view(view.now.mono) })
     }
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
-use mtxfleet_leader::plan::Plan;
 use mtxfleet_wire::{DrainId, DrainOrder, DrainRefusal, DrainView, NodeState, OrderedBy, Phase, PlanId, Token};
 
 use super::{OwnDrain, log};
@@ -11,6 +10,7 @@ use crate::View;
 use crate::effect::Effect;
 use crate::event::{Admission, Ticket};
 use crate::outbox::Outbox;
+use crate::sizing::Sizing;
 
 /// A drain for the machine's sake that was refused, since too few would be left or Redis is away, is asked for again after this.
 const LEAVE_AGAIN: Duration = Duration::from_secs(2);
@@ -44,33 +44,23 @@ pub enum Wish {
 }
 
 /// What the answer depends on, beside what every part sees.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub struct Given {
-    pub reaches_registry: bool,
     /// An operator wants it kept.
     pub is_protected: bool,
     /// In the cloud's list it is on its way out.
     pub is_listed_as_ending: bool,
-    /// The newest plan of this node's role.
-    pub newest_plan: Option<PlanId>,
     /// The cloud ends this node's instance, or was told to.
     pub instance_ends: bool,
-    /// It ends by itself once it is drained.
-    pub ends_drained: bool,
 }
 
 impl OwnDrain {
-    /// What plans, its machine and other drains want of this node now. `plan`: the one that it obeys. `renewal`: the last order to
-    /// replace machines. `makes_way`: why its machine is to go.
-    pub(crate) fn wishes(
-        &mut self,
-        view: View<'_>,
-        plan: Option<&Plan>,
-        renewal: u64,
-        makes_way: Option<String>,
-    ) -> Vec<Wish> {
-        let now = view.now.mono;
-        self.by_plan.pass_time(now, plan, &view.settings.id, renewal);
+    /// What plans, its machine and other drains want of this node now. `makes_way`: why its machine is to go.
+    pub(crate) fn wishes(&mut self, view: View<'_>, sizing: &Sizing, makes_way: Option<String>) -> Vec<Wish> {
+        let (now, role) = (view.now.mono, view.role());
+        let plan = sizing.plans.obeyed(role, &sizing.leadership).map(|plan| &**plan);
+        let renewal = sizing.controls.renewal(role).filter(|order| !order.stopped).map_or(0, |order| order.version);
+        self.by_plan.pass_time(now, plan, sizing.plans.of(role).map(|plan| plan.id), &view.settings.id, renewal);
         let is_idle = self.state == NodeState::Active && self.pending.is_none();
         let by_plan =
             plan.and_then(|plan| self.by_plan.wish(now, plan, &view.settings.id, self.drain.as_ref(), is_idle));
@@ -109,23 +99,23 @@ impl OwnDrain {
                     self.pending.iter_mut().for_each(|pending| pending.order.keep(order.keep));
                     self.drain.iter_mut().for_each(|drain| drain.keep(order.keep));
                 }
-                self.leave(Some(ticket), order, None, view, given, out);
+                self.leave(Some(ticket), order, None, view, out);
             }
-            Wish::Admission { drain, answer } => self.admission_answered(&drain, answer, view, given, out),
+            Wish::Admission { drain, answer } => self.admission_answered(&drain, answer, view, out),
             Wish::DrainByPlan { .. } if given.is_protected => {
-                self.by_plan.decline(now.mono, "it is protected", given.newest_plan);
+                self.by_plan.decline(now.mono, "it is protected");
             }
             Wish::DrainByPlan { plan, token, reason } => {
-                self.leave(None, because(reason), Some((plan, token)), view, given, out);
+                self.leave(None, because(reason), Some((plan, token)), view, out);
             }
             Wish::MakeWay { reason } => {
                 self.asked_to_leave = Some(now.mono);
-                self.leave(None, because(reason), None, view, given, out);
+                self.leave(None, because(reason), None, view, out);
             }
             // Too few may be left, and would be without it.
             Wish::DrainByCloud { why, left, keep } => {
                 if self.state == NodeState::Active {
-                    self.leave(None, DrainOrder { force: true, keep, ..because(why) }, None, view, given, out);
+                    self.leave(None, DrainOrder { force: true, keep, ..because(why) }, None, view, out);
                 }
                 if let Some((drain, left)) = self.drain.as_mut().zip(left) {
                     drain.hurry(now.mono, left);
@@ -133,22 +123,14 @@ impl OwnDrain {
             }
             Wish::StayByOperator { ticket } => {
                 let answer = self.stay(view, given, out);
+                if let Err(refusal) = &answer {
+                    tracing::warn!("an operator wants the node back in service, and that is refused: {refusal}");
+                }
                 out.extend(ticket.map(|ticket| Effect::Answer { ticket, answer }));
             }
             Wish::StayByPlan | Wish::StayForAnother | Wish::StayByCloud { .. } if given.instance_ends => {}
-            wish @ (Wish::StayByPlan | Wish::StayForAnother) => {
-                let Some(Ok(cancelled)) = self.drain.as_mut().map(|drain| drain.cancel(now.mono, now.wall)) else {
-                    return;
-                };
-                self.carry_out(cancelled, view, given, out);
-                let by_plan = matches!(wish, Wish::StayByPlan);
-                let why = if by_plan {
-                    "no plan wants it any more"
-                } else {
-                    "another began earlier, and too few would be left"
-                };
-                self.last_record.iter().for_each(|record| log::ended(record, why));
-            }
+            Wish::StayByPlan => _ = self.cancel("no plan wants it any more", view, out),
+            Wish::StayForAnother => _ = self.cancel("another began earlier, and too few would be left", view, out),
             Wish::StayByCloud { .. } if self.state != NodeState::Offline => {}
             // Or it would be drained for its place in that list again, without end.
             Wish::StayByCloud { why } if self.was_by_hand() || given.is_listed_as_ending => {
@@ -162,46 +144,42 @@ impl OwnDrain {
             Wish::StayByCloud { why } => {
                 let why = format!("the cloud does not let it end: {why}");
                 // Or the next plan would drain it again, to the same end.
-                self.by_plan.decline(now.mono, &why, given.newest_plan);
+                self.by_plan.decline(now.mono, &why);
                 tracing::info!("back in service: {why}");
                 self.change_state(NodeState::Active, &why, out);
             }
-            Wish::DrainAgain => self.drain_again(view, given, out),
+            Wish::DrainAgain => self.drain_again(view, out),
         }
     }
 
     fn stay(&mut self, view: View<'_>, given: Given, out: &mut Outbox) -> Result<DrainView, DrainRefusal> {
         let now = view.now;
         if let Some(pending) = self.pending.take() {
-            let order = &pending.order;
-            let withdrawn = DrainView::in_no_phase(order.drain.clone(), order.node.clone(), now.wall);
-            self.refuse(pending.ticket, order, DrainRefusal::NotDraining, now.mono, given, out);
-            self.by_plan.decline(now.mono, "an operator withdrew its drain", given.newest_plan);
+            let withdrawn = DrainView::in_no_phase(pending.order.drain.clone(), pending.order.node.clone(), now.wall);
+            self.refuse(pending, DrainRefusal::NotDraining, now.mono, out);
+            self.by_plan.decline(now.mono, "an operator withdrew its drain");
             return Ok(withdrawn);
         }
-        let cancelled = match (&mut self.drain, self.state) {
-            _ if given.instance_ends => Err(DrainRefusal::InstanceEnds),
-            (Some(drain), _) => drain.cancel(now.mono, now.wall).map_err(|_| DrainRefusal::TooLate),
-            (None, NodeState::Offline) => Ok(Vec::new()),
-            (None, _) => Err(DrainRefusal::NotDraining),
-        };
-        let answer = cancelled.and_then(|actions| {
-            self.carry_out(actions, view, given, out);
-            if self.state == NodeState::Offline {
-                tracing::info!("an operator brought the node back into service");
-                self.change_state(NodeState::Active, "brought back", out);
-            } else {
-                self.last_record
-                    .iter()
-                    .for_each(|record| log::ended(record, "an operator put the node back into service"));
-            }
-            // The plan that may have begun it is not to begin it again at once.
-            self.by_plan.decline(now.mono, "an operator put it back into service", given.newest_plan);
-            self.view(now.mono).ok_or(DrainRefusal::NotDraining)
-        });
-        if let Err(refusal) = &answer {
-            tracing::warn!("an operator wants the node back in service, and that is refused: {refusal}");
+        if given.instance_ends {
+            return Err(DrainRefusal::InstanceEnds);
         }
-        answer
+        if self.state == NodeState::Offline {
+            tracing::info!("an operator brought the node back into service");
+            self.change_state(NodeState::Active, "brought back", out);
+        } else {
+            self.cancel("an operator put the node back into service", view, out)?;
+        }
+        // The plan that may have begun it is not to begin it again at once.
+        self.by_plan.decline(now.mono, "an operator put it back into service");
+        self.view(now.mono).ok_or(DrainRefusal::NotDraining)
+    }
+
+    /// The drain under way; `why` is for the log.
+    fn cancel(&mut self, why: &str, view: View<'_>, out: &mut Outbox) -> Result<(), DrainRefusal> {
+        let drain = self.drain.as_mut().ok_or(DrainRefusal::NotDraining)?;
+        let actions = drain.cancel(view.now.mono, view.now.wall).map_err(|_| DrainRefusal::TooLate)?;
+        self.carry_out(actions, view, out);
+        self.last_record.iter().for_each(|record| log::ended(record, why));
+        Ok(())
     }
 }
