@@ -197,12 +197,12 @@ impl Node {
                 Cameras::send_on(view!(self, now), &mut self.out);
                 self.cameras.look_again();
             }
-            Event::Machine(sample) => self.server.see_machine(sample),
+            Event::Machine(sample) => self.server.machine = sample,
             Event::Diagnostics(findings) => {
                 self.health.probing.see_diagnostics(&findings);
-                self.verdict.see_diagnostics(findings);
+                self.verdict.diagnostics = findings;
             }
-            Event::Names(names) => self.verdict.see_names(names),
+            Event::Names(names) => self.verdict.names = names,
             Event::SentToOwner => self.health.probing.sent_to_owner(now.mono),
             Event::RecordingsFetched(count) => self.cameras.recordings.fetched(count),
             Event::Peers(peers) => {
@@ -215,7 +215,7 @@ impl Node {
                 self.sizing.lease_answered(view!(self, now), role, number, answer);
             }
             Event::Registered(members) => {
-                self.machine.registered(members.len());
+                self.machine.has_others = Some(!members.is_empty());
                 self.sizing.leadership.election.registered(members.into_iter());
             }
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
@@ -225,13 +225,13 @@ impl Node {
                 return (kept.map(|why| Wish::StayByCloud { why }), changes);
             }
             Event::CloudGoesOn { number } => {
-                self.sizing.cloud.iter_mut().for_each(|cloud| cloud.goes_on(now.mono, number));
+                self.sizing.cloud.iter_mut().for_each(|cloud| cloud.calls.goes_on(now.mono, number));
             }
             Event::Archived(archived) => self.archived = Some(archived),
-            Event::Farewell(farewell) => self.machine.see(now.mono, farewell),
-            Event::Standby(is_in_standby) => self.machine.put_in_standby(is_in_standby),
-            Event::NewcomersSent(left) => self.machine.gets_newcomers(now.mono, left),
-            Event::HookAnswered { number, answer } => self.machine.answered(now.mono, number, &answer),
+            Event::Farewell(farewell) => self.machine.lifecycle.see(now.mono, farewell),
+            Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
+            Event::NewcomersSent(left) => self.machine.newcomers_until = Some(now.mono + left),
+            Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
             Event::TermsSaved { terms, done } => self.sizing.leadership.election.saved(now.mono, terms, done),
             Event::Inventory(news) => self.cameras.inventory_came(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
@@ -382,10 +382,10 @@ impl Node {
             legs: readers.legs.clone(),
             readers: readers.anonymous.clone(),
             viewers: readers.viewers.clone(),
-            polls_since_told: balancers.since_told().clone(),
+            polls_since_told: balancers.since_told.clone(),
             known_pollers: balancers.known(now.mono),
             last_new_session: self.server.last_new_session,
-            newcomers_until: self.machine.newcomers_until(),
+            newcomers_until: self.machine.newcomers_until,
             candidates: view.candidates(view.role()),
             archived: self.archived.clone(),
             ingestion: (view.role() == Role::Ingestion).then(|| self.cameras.side(view, cameras)),

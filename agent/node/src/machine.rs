@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_leader::ending::WhenDrained;
-use mtxfleet_leader::lifecycle::{Farewell, HookAnswer, Lifecycle, Standing};
+use mtxfleet_leader::lifecycle::{Lifecycle, Standing};
 use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeState, UnixMillis};
 
 use super::drain::Wish;
@@ -18,45 +17,20 @@ const PRESSING: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub struct OwnMachine {
-    lifecycle: Lifecycle,
+    pub lifecycle: Lifecycle,
     /// The registry has others in service; `None` before it was read.
-    has_others: Option<bool>,
+    pub has_others: Option<bool>,
     /// Somebody has put it in standby; `None`: its cloud says nothing of that.
-    is_in_standby: Option<bool>,
-    newcomers_until: Option<Mono>,
+    pub is_in_standby: Option<bool>,
+    /// Until then load balancers that were told `drain` may send newcomers here.
+    pub newcomers_until: Option<Mono>,
 }
 
 impl OwnMachine {
-    pub const fn registered(&mut self, others: usize) {
-        self.has_others = Some(others > 0);
-    }
-
-    pub fn see(&mut self, now: Mono, farewell: Option<Farewell>) {
-        self.lifecycle.see(now, farewell);
-    }
-
-    pub const fn put_in_standby(&mut self, is_in_standby: bool) {
-        self.is_in_standby = Some(is_in_standby);
-    }
-
-    pub fn gets_newcomers(&mut self, now: Mono, left: Duration) {
-        self.newcomers_until = Some(now + left);
-    }
-
-    /// Until then load balancers that were told `drain` may send newcomers here.
-    #[must_use]
-    pub const fn newcomers_until(&self) -> Option<Mono> {
-        self.newcomers_until
-    }
-
     /// Its cloud says itself what it means to do with it.
     #[must_use]
     pub const fn is_told(&self) -> bool {
         self.is_in_standby.is_some()
-    }
-
-    pub fn answered(&mut self, now: Mono, number: u64, answer: &Result<HookAnswer, CloudError>) {
-        self.lifecycle.answered(now, number, answer);
     }
 
     /// It ends soon, whatever the fleet wants.

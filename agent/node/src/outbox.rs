@@ -39,8 +39,7 @@ impl Outbox {
 
     /// To the whole fleet, and outside.
     pub fn announce(&mut self, what: EventKind) {
-        let event = self.event(self.node.clone(), what);
-        self.push(Effect::Announce(event));
+        self.announce_of(self.node.clone(), what);
     }
 
     pub fn announce_of(&mut self, node: NodeId, what: EventKind) {

@@ -21,7 +21,7 @@ use mtxfleet_wire::{Bitrate, CameraSource, Liveness, Mono, Role, ServerHealth, S
 use super::NodeSettings;
 use claims::Claims;
 use readers::Readers;
-use sample::{MachineSample, Open, OwnFile, PathSample, ServerProblem, ServerSample, Takes};
+use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample};
 use traffic::Traffic;
 
 #[derive(Debug, Default)]
@@ -42,6 +42,7 @@ pub struct Server {
     pub machine: MachineSample,
     /// What does not go with a fleet in its configuration.
     pub notes: Vec<String>,
+    /// As last seen, also while it is away.
     pub own_file: Arc<OwnFile>,
     pub refused: refused::Refused,
     /// When each was first seen.
@@ -112,10 +113,6 @@ impl Server {
         (self.health, self.ill_since) = (ServerHealth::Up, None);
     }
 
-    pub fn see_machine(&mut self, sample: MachineSample) {
-        self.machine = sample;
-    }
-
     fn fell_ill(&mut self, now: Mono, problem: ServerProblem) {
         self.health = match problem {
             ServerProblem::Away(why) => ServerHealth::Away(why),
@@ -152,12 +149,6 @@ impl Server {
         Some(&self.streams[at])
     }
 
-    /// As last seen, also while it is away.
-    #[must_use]
-    pub fn speaks_tls_only(&self) -> bool {
-        self.own_file.tls_only_at.is_some()
-    }
-
     /// Where its own RTSP port is to be asked whether it serves: another one than is `configured` where it speaks TLS only.
     #[must_use]
     pub fn rtsp_at(&self, configured: &str) -> String {
@@ -176,24 +167,6 @@ impl Server {
     #[must_use]
     pub fn has_path(&self, stream: &StreamName) -> bool {
         self.path(stream.as_str()).is_some()
-    }
-
-    /// Which streams the server's configuration has a way for, as last seen, also while it is away; `None`: it did not say.
-    #[must_use]
-    pub fn takes(&self) -> Option<&Takes> {
-        self.own_file.takes.as_ref()
-    }
-
-    /// As last seen, also while it is away; `None`: it did not say.
-    #[must_use]
-    pub fn open(&self) -> Option<Open> {
-        self.own_file.open
-    }
-
-    /// As last seen: it does not know the fleet's own user.
-    #[must_use]
-    pub fn lacks_fleet(&self) -> bool {
-        self.own_file.lacks_fleet
     }
 
     /// Of MediaMTX, which wait until nobody is connected.

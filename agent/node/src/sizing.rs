@@ -67,7 +67,7 @@ pub struct Sizing {
     orchestrator: Option<Orchestrator>,
     started: Mono,
     last: Option<Last>,
-    log: DecisionLog,
+    pub log: DecisionLog,
 }
 
 /// When this node decided last, on what, and when at the latest it decides again.

@@ -41,7 +41,7 @@ pub struct Verdict {
     started: Mono,
     looked: Option<Mono>,
     /// What the edges found around this node.
-    diagnostics: Vec<Finding>,
+    pub diagnostics: Vec<Finding>,
     pub names: StableNames,
     /// For the next load report.
     pub own: Vec<Finding>,
@@ -71,14 +71,6 @@ impl Verdict {
     pub fn new(started: Mono) -> Self {
         let (looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places) = Default::default();
         Self { started, looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places }
-    }
-
-    pub fn see_diagnostics(&mut self, findings: Vec<Finding>) {
-        self.diagnostics = findings;
-    }
-
-    pub fn see_names(&mut self, names: StableNames) {
-        self.names = names;
     }
 
     /// False again for a while once it was true.

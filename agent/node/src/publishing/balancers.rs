@@ -86,7 +86,7 @@ pub struct Balancers {
     pollers: BTreeMap<String, Poller>,
     /// By their own names: after a reload a balancer may have other pollers.
     balancers: BTreeMap<String, Poller>,
-    since_told: BTreeMap<String, Polls>,
+    pub since_told: BTreeMap<String, Polls>,
     /// Of the node, when it was followed last.
     state: Option<NodeState>,
 }
@@ -178,11 +178,6 @@ impl Balancers {
         self.pollers.iter().filter(|(_, poller)| counts(poller)).map(|(who, _)| who.clone()).collect()
     }
 
-    #[must_use]
-    pub const fn since_told(&self) -> &BTreeMap<String, Polls> {
-        &self.since_told
-    }
-
     /// `None` before the first look at MediaMTX, and while it is not known whether any stream is to be had: an agent that was started
     /// again changes nothing. Who is to hear `ready` in the place of `up`, [`super::ready_heard`] knows.
     #[must_use]
@@ -249,8 +244,8 @@ mod tests {
                 balancers.polled(at(n), "lb-1".into(), BalancerWord::Drain);
             }
         }
-        assert!(balancers.known(at(100_000)).len() <= NAMES && balancers.since_told().len() <= NAMES);
-        assert_eq!(balancers.since_told().get("lb-1").map(|polls| polls.count), Some(101));
+        assert!(balancers.known(at(100_000)).len() <= NAMES && balancers.since_told.len() <= NAMES);
+        assert_eq!(balancers.since_told.get("lb-1").map(|polls| polls.count), Some(101));
         assert_eq!(balancers.asking(at(100_000)), 1, "who came once is no balancer");
     }
 

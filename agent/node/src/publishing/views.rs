@@ -80,7 +80,7 @@ impl Node {
     /// Decisions of this node since its agent started: by rule and outcome.
     #[must_use]
     pub fn decided(&self) -> Vec<(String, &'static str, u64)> {
-        self.sizing.decided()
+        self.sizing.log.totals()
     }
 
     /// Launches that have come further since this was asked last.

@@ -34,7 +34,7 @@ pub use mtxfleet_leader::growing::GrowthSettings as CloudSettings;
 
 #[derive(Debug)]
 pub struct Cloud {
-    calls: Calls,
+    pub calls: Calls,
     pub growing: Growing,
     pub replacing: Replacing,
     pub silent: SilentAgents,
@@ -78,11 +78,11 @@ impl Cloud {
         !is_listed || self.growing.keeps(instance).is_some()
     }
 
-    /// For the health report of this node.
+    /// For the health report of this node, where a successor reads what it ordered.
     pub fn machines(&self, now: Mono) -> OthersMachines {
         let listed = self.growing.group(now).into_iter().flat_map(|group| &group.instances);
         let ending = listed.filter(|instance| !instance.counts()).map(|instance| instance.id.clone());
-        OthersMachines { replaced: self.replacing.ordered_lately(now), ending: ending.collect() }
+        OthersMachines { replaced: self.replacing.replacer.ordered_lately(now), ending: ending.collect() }
     }
 
     /// After a decision of `orchestrator`: so many nodes are to serve or to launch; `None` where nothing is to be done (a
@@ -110,7 +110,7 @@ impl Cloud {
                 .filter_map(|instance| Some((self.growing.keeps(&instance)?, instance)));
             notes.extend(kept.next().map(|(why, instance)| Note::KeptByCloud { instance, why }));
         }
-        notes.extend(self.replacing.notes());
+        notes.extend(self.replacing.verdict.notes(None));
         notes.extend(self.leaderless.notes.iter().cloned());
         notes.extend(self.silent.notes(view.now.mono, view.fleet));
         notes
@@ -151,11 +151,7 @@ impl Cloud {
         } else if replacing.rest() {
             growing.replace(BTreeSet::new());
         }
-        leaderless.turn(view, acts && !paused(leaderless.role()), may.terms, seen, calls, out);
-    }
-
-    pub fn goes_on(&mut self, now: Mono, number: u64) {
-        self.calls.goes_on(now, number);
+        leaderless.turn(view, acts && !paused(leaderless.role), may.terms, seen, calls, out);
     }
 
     /// Why the cloud does not let this node's own instance end, if that is the answer.

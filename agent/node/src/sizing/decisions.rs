@@ -140,8 +140,8 @@ impl DecisionLog {
 
     /// Decisions since the agent started, by rule and outcome.
     #[must_use]
-    pub const fn totals(&self) -> &BTreeMap<(String, &'static str), u64> {
-        &self.totals
+    pub fn totals(&self) -> Vec<(String, &'static str, u64)> {
+        self.totals.iter().map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
     }
 
     /// What the other agents are to hear, when that is due.

@@ -30,13 +30,13 @@ const END_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct LeaderlessRole {
-    role: Role,
+    pub role: Role,
     replacer: Replacer,
-    leases: u64,
     /// Its dead were heard of; gossip forgets them before their machines are replaced, perhaps.
     is_lost: bool,
     /// Half of this node's own role fell silent with them.
     is_split: bool,
+    /// The number of the last request, and when it was made.
     lease_asked: Option<(u64, Mono)>,
     lease: Option<Lease>,
     term: TermCheck,
@@ -61,25 +61,19 @@ impl LeaderlessRole {
             Role::Ingestion => Role::Distribution,
             Role::Distribution => Role::Ingestion,
         };
-        let (never, notes) = (Mono(Duration::ZERO), Vec::new());
         Self {
             role,
             replacer: Replacer::new(settings),
-            leases: 0,
             is_lost: false,
             is_split: false,
             lease_asked: None,
             lease: None,
             term: TermCheck::default(),
             group: None,
-            next_listing: never,
-            next_end: never,
-            notes,
+            next_listing: Mono::default(),
+            next_end: Mono::default(),
+            notes: Vec::new(),
         }
-    }
-
-    pub const fn role(&self) -> Role {
-        self.role
     }
 
     /// The role, where the registry has given its lease to this node, and all of its nodes are dead.
@@ -193,10 +187,10 @@ impl LeaderlessRole {
         if self.lease_asked.is_some_and(|(_, asked)| now.since(asked) < settings.lease_ttl / 4) {
             return;
         }
-        self.leases += 1;
-        self.lease_asked = Some((self.leases, now));
+        let number = self.lease_asked.map_or(1, |(last, _)| last + 1);
+        self.lease_asked = Some((number, now));
         out.push(Effect::Lease(LeaseOrder {
-            number: self.leases,
+            number,
             role: self.role,
             node: view.settings.id.clone(),
             run: settings.run,

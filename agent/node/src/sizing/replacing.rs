@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use mtxfleet_leader::cloud::Group;
 use mtxfleet_leader::health::replacement::{Postponed, ReplaceReason, ReplaceSettings, Replacer, Verdict};
-use mtxfleet_leader::{Assessed, Fleet, Note};
-use mtxfleet_wire::{EventKind, InstanceId, Mono, Replaced, Role};
+use mtxfleet_leader::{Assessed, Fleet};
+use mtxfleet_wire::{EventKind, InstanceId, Mono, Role};
 
 use crate::View;
 use crate::outbox::Outbox;
@@ -19,19 +19,14 @@ const JUDGE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub struct Replacing {
-    replacer: Replacer,
+    pub replacer: Replacer,
     judged: Option<Mono>,
-    verdict: Verdict,
+    pub verdict: Verdict,
 }
 
 impl Replacing {
     pub fn new(settings: ReplaceSettings) -> Self {
         Self { replacer: Replacer::new(settings), judged: None, verdict: Verdict::default() }
-    }
-
-    /// What this node ordered, for its health report, where a successor reads it.
-    pub fn ordered_lately(&self, now: Mono) -> Vec<Replaced> {
-        self.replacer.ordered_lately(now)
     }
 
     /// What other orchestrators of the role ordered, and operators want kept: to be heeded also by who does not lead yet.
@@ -71,10 +66,6 @@ impl Replacing {
         }
         self.verdict = verdict;
         Some(self.verdict.to_end())
-    }
-
-    pub fn notes(&self) -> Vec<Note> {
-        self.verdict.notes(None)
     }
 }
 

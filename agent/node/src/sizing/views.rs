@@ -82,12 +82,6 @@ impl Sizing {
         all.sort_by_key(|view| (view.last, view.number));
         all
     }
-
-    /// Decisions of this node since its agent started: by rule and outcome.
-    pub fn decided(&self) -> Vec<(String, &'static str, u64)> {
-        let totals = self.log.totals().iter();
-        totals.map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
-    }
 }
 
 /// Who holds the lease of `role`, as live nodes of that role say.
@@ -99,14 +93,14 @@ fn heard_leader(view: View<'_>, role: Role) -> Leader {
 }
 
 fn plan_view(plan: &Plan) -> PlanView {
-    let drain = |(node, why): (&NodeId, &mtxfleet_leader::engine::victim::VictimReason)| PlannedDrain {
-        node: node.clone(),
-        why: why.to_string(),
-    };
     PlanView {
         id: plan.id,
         size: plan.size,
-        drains: plan.drains.iter().map(drain).collect(),
+        drains: plan
+            .drains
+            .iter()
+            .map(|(node, why)| PlannedDrain { node: node.clone(), why: why.to_string() })
+            .collect(),
         rule: plan.rule.to_string(),
         reasons: plan.reasons.iter().map(ToString::to_string).collect(),
     }

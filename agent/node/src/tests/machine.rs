@@ -166,7 +166,7 @@ fn a_notice_far_ahead_waits_until_enough_others_serve() {
 fn a_drained_machine_is_replaced_by_its_group_or_by_the_orchestrator_and_not_by_both() {
     let mut machine = super::super::machine::OwnMachine::default();
     let notice = Farewell { why: "it has to go".into(), by: None, by_group: false };
-    machine.see(Mono::default(), Some(notice));
+    machine.lifecycle.see(Mono::default(), Some(notice));
     assert_eq!(machine.when_drained(WhenDrained::Ends, false), WhenDrained::IsReplaced);
     assert_eq!(machine.when_drained(WhenDrained::Ends, true), WhenDrained::Ends);
 }

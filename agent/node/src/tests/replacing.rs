@@ -313,7 +313,7 @@ fn one_whose_disk_is_full_is_ended_once_it_has_drained_and_never_while_an_operat
     played.run(60);
     assert_eq!(played.world.node.health.report.replaced, [], "it is not told to drain");
     let cloud = played.world.node.sizing.cloud.as_ref().expect("set");
-    let notes: Vec<String> = cloud.replacing.notes().iter().map(ToString::to_string).collect();
+    let notes: Vec<String> = cloud.replacing.verdict.notes(None).iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(|note| note.contains("b is not replaced") && note.contains("unprotect")), "{notes:?}");
     played.peers[0].load.as_mut().expect("said").protected = false;
     played.run(60);

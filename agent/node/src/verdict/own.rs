@@ -141,7 +141,7 @@ fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
     if view.server.health != ServerHealth::Up {
         return None;
     }
-    let is_foreign = view.settings.expected.writes_file && view.server.lacks_fleet();
+    let is_foreign = view.settings.expected.writes_file && view.server.own_file.lacks_fleet;
     let login = is_foreign.then(|| "it does not know the fleet's own login".to_owned());
     // A login that waits until nobody is connected is told with what ends that.
     let lets_in = lets_in(view).filter(|_| !view.server.waits_for("authMethod"));
@@ -152,7 +152,7 @@ fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
 
 /// Who gets in past `[access]`.
 fn lets_in(view: View<'_>) -> Option<String> {
-    let (seen, wanted) = view.server.open().zip(view.settings.expected.open)?;
+    let (seen, wanted) = view.server.own_file.open.zip(view.settings.expected.open)?;
     let does = match (seen.publish && !wanted.publish, seen.watch && !wanted.watch) {
         (false, false) => return None,
         (true, false) => "publishes",
@@ -164,7 +164,7 @@ fn lets_in(view: View<'_>) -> Option<String> {
 
 /// Why cameras or readers find nothing.
 fn leads_nowhere(view: View<'_>, cameras_publish: bool) -> Option<String> {
-    let takes = view.server.takes()?;
+    let takes = view.server.own_file.takes.as_ref()?;
     let resolver = view.settings.expected.resolver;
     match view.role() {
         Role::Distribution if !takes.asks.contains(&resolver.port()) => {
