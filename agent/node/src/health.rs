@@ -33,24 +33,18 @@ pub struct OthersMachines {
     pub ending: Vec<InstanceId>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Health {
     ills: Ills,
     /// As it is told to the others.
     pub report: HealthReport,
     pub probing: Probing,
     pub availability: Availabilities,
-    started: Mono,
 }
 
 impl Health {
-    pub fn new(now: Mono, settings: ills::HealthSettings, availability: Availabilities) -> Self {
-        let (ills, report, probing) = (Ills::new(now, settings), HealthReport::default(), Probing::new(now));
-        Self { ills, report, probing, availability, started: now }
-    }
-
-    pub const fn follow(&mut self, settings: ills::HealthSettings) {
-        self.ills.follow(settings);
+    pub fn new(now: Mono) -> Self {
+        Self { ills: Ills::new(now), ..Self::default() }
     }
 
     /// With the tick: once a second, ten times in a drain. `machines`: what this node says of others' as an orchestrator.
@@ -59,7 +53,8 @@ impl Health {
         let now = view.now.mono;
         // Started again it would serve at the old port: a new one waits until nobody is connected.
         let keeps_its_port = view.server.waits_for("rtspAddress") && self.ills.ills(now) == [Ill::Rtsp];
-        if self.ills.see(now, self.signs(view), view.state == NodeState::Active && !keeps_its_port) {
+        let in_service = view.state == NodeState::Active && !keeps_its_port;
+        if self.ills.see(now, self.signs(view), in_service, view.settings.health) {
             out.push(Effect::RestartServer);
         }
         let is_alive = |member: &Member| member.liveness == Liveness::Alive;
@@ -145,8 +140,7 @@ impl Health {
 
     fn watch_availability(&mut self, view: View<'_>, out: &mut Outbox) {
         let now = view.now;
-        let settled = now.mono.since(self.started) >= SETTLED_AFTER;
-        if !settled || !self.availability.is_due(now.mono) || view.is_cut_off() {
+        if view.uptime() < SETTLED_AFTER || !self.availability.is_due(now.mono) || view.is_cut_off() {
             return;
         }
         // Of the others nobody knows whether they find streams.

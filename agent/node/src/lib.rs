@@ -32,12 +32,11 @@ pub mod verdict;
 mod view;
 
 use mtxfleet_drain::{Archived, Drain, Observation};
-use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::fleet_view::Change;
-use mtxfleet_leader::{Fleet, Member, Peer};
+use mtxfleet_leader::{Fleet, Member, OwnReport, Peer};
 use mtxfleet_wire::{
-    EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, Terms, UnixMillis, WorkerReport,
+    EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, UnixMillis, WorkerReport,
 };
 
 use cameras::Cameras;
@@ -53,8 +52,6 @@ use server::Server;
 pub use settings::NodeSettings;
 use sizing::Sizing;
 use sizing::cloud::Cloud;
-use sizing::controls::Controls;
-use sizing::leadership::Leadership;
 use verdict::Verdict;
 pub use view::View;
 
@@ -68,6 +65,7 @@ pub struct Now {
 #[derive(Debug)]
 pub struct Node {
     settings: NodeSettings,
+    started: Mono,
     /// All nodes, this one as it tells of itself among them.
     fleet: Fleet,
     server: Server,
@@ -89,6 +87,7 @@ macro_rules! view {
     ($node:ident, $now:expr) => {
         View {
             now: $now,
+            started: $node.started,
             settings: &$node.settings,
             state: $node.drain.state,
             reaches_registry: $node.reaches_registry,
@@ -103,35 +102,26 @@ impl Node {
     /// What cannot be read is as if it were not there (the caller has said so).
     #[must_use]
     pub fn start(mut settings: NodeSettings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
-        let (fleet, server) = (Fleet::new(settings.id.clone(), settings.dead_after), Server::new(now.mono));
-        let mut out = Outbox::new(settings.id.clone(), settings.facts.started);
-        out.begin(now);
-        out.announce(EventKind::NodeJoined { role: settings.facts.role });
-        let leadership = Leadership::new(settings.facts.role, settings.id.clone(), settings.leadership);
-        let controls =
-            Controls::new(std::mem::take(&mut settings.controls), settings.leadership.terms != Terms::default());
-        let cloud = settings.cloud.map(|cloud| Cloud::new(cloud, settings.replace, &settings.facts));
-        let sizing = Sizing::new(leadership, controls, settings.orchestrator.take(), cloud, now.mono);
-        let health = Health::new(now.mono, settings.health, Availabilities::new(None, now.wall));
-        let (reaches_registry, drain, cameras, machine, publishing) = Default::default();
-        let archived = settings.archives.then(Archived::default);
         let mut node = Self {
+            started: now.mono,
+            fleet: Fleet::new(settings.id.clone(), settings.dead_after),
+            server: Server::new(now.mono),
+            reaches_registry: false,
+            drain: OwnDrain::default(),
+            cameras: Cameras::default(),
+            sizing: Sizing::new(&mut settings),
+            machine: OwnMachine::default(),
+            archived: settings.archives.then(Archived::default),
+            health: Health::new(now.mono),
+            publishing: Publishing::default(),
+            verdict: Verdict::default(),
+            out: Outbox::new(settings.id.clone(), settings.facts.started),
             settings,
-            fleet,
-            server,
-            reaches_registry,
-            drain,
-            cameras,
-            sizing,
-            machine,
-            archived,
-            health,
-            publishing,
-            verdict: Verdict::new(now.mono),
-            out,
         };
+        node.out.begin(now);
+        node.out.announce(EventKind::NodeJoined { role: node.settings.facts.role });
         node.drain.resume(saved, view!(node, now), &mut node.out);
-        node.sizing.leadership.turn(now.mono, node.drain.state, &mut node.out);
+        node.sizing.elect(now.mono, node.drain.state, &mut node.out);
         node.fleet.me_mut().peer.facts = Some(node.settings.facts.clone());
         node.note_me(now);
         let effects = node.tell(now);
@@ -216,7 +206,7 @@ impl Node {
             }
             Event::Registered(members) => {
                 self.machine.has_others = Some(!members.is_empty());
-                self.sizing.leadership.election.registered(members.into_iter());
+                self.sizing.election.registered(members.into_iter());
             }
             Event::FencedWritten { number, answer } => self.sizing.fenced(now.mono, number, answer),
             Event::CloudAnswered { number, answer } => {
@@ -232,7 +222,7 @@ impl Node {
             Event::Standby(is_in_standby) => self.machine.is_in_standby = Some(is_in_standby),
             Event::NewcomersSent(left) => self.machine.newcomers_until = Some(now.mono + left),
             Event::HookAnswered { number, answer } => self.machine.lifecycle.answered(now.mono, number, &answer),
-            Event::TermsSaved { terms, done } => self.sizing.leadership.election.saved(now.mono, terms, done),
+            Event::TermsSaved { terms, done } => self.sizing.election.saved(now.mono, terms, done),
             Event::Inventory(news) => self.cameras.inventory_came(news, &mut self.out),
             Event::PathsCompared(paths) => self.cameras.paths_compared(paths),
             Event::CameraAsked { stream, hash, answer } => {
@@ -274,17 +264,16 @@ impl Node {
     /// Goes on with other settings; a drain under way keeps its own.
     fn follow(&mut self, mut settings: NodeSettings) {
         self.sizing.follow(settings.orchestrator.take());
-        self.sizing.leadership.election.set_candidate(settings.leadership.candidate);
+        self.sizing.election.set_candidate(settings.leadership.candidate);
         let new = |cloud| Cloud::new(cloud, settings.replace, &self.settings.facts);
         self.sizing.cloud = settings.cloud.map(|cloud| self.sizing.cloud.take().unwrap_or_else(|| new(cloud)));
-        self.health.follow(settings.health);
         self.settings = settings.after(&self.settings);
     }
 
     fn hear(&mut self, now: Now, peers: Vec<Peer>) -> Vec<Change> {
         let changes = self.fleet.update(now.mono, peers);
         self.health.probing.hear(now.mono, &self.fleet);
-        self.sizing.leadership.hear(now.mono, &self.fleet);
+        self.sizing.hear_terms(now.mono, &self.fleet);
         self.publishing.neighbours.pass_on_all(view!(self, now), &mut self.out);
         self.sizing.controls.hear_all(now.mono, self.settings.facts.role, &self.fleet);
         changes
@@ -455,14 +444,14 @@ impl Node {
     /// When the node wants the next [`Event::Tick`] at the latest; `None`: at its usual pace.
     #[must_use]
     pub fn wake(&self) -> Option<Mono> {
-        let parts = [self.sizing.leadership.election.wake(), self.sizing.next_decision(), self.publishing.wake()];
+        let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.wake()];
         parts.into_iter().flatten().min()
     }
 
     /// The agent is about to stop: it gives back what another can take up at once.
     pub fn stop(&mut self, now: Now) -> Vec<Effect> {
         self.out.begin(now);
-        self.sizing.leadership.stop(now.mono, &mut self.out);
+        self.sizing.resign(now.mono, &mut self.out);
         self.out.take()
     }
 }

@@ -155,7 +155,7 @@ impl Publishing {
         }
         // An orchestrator that was started again, and that nobody could follow meanwhile, would else know of no drain, and put
         // this node back.
-        let obeyed = of.sizing.plans.obeyed(view.role(), &of.sizing.leadership);
+        let obeyed = of.sizing.plans.obeyed(view.role(), &of.sizing.election);
         let plan = obeyed.filter(|_| of.drain.is_by_plan());
         if self.said.plan.replace(plan.map(|plan| plan.id)).flatten() != plan.map(|plan| plan.id) {
             out.push(Effect::Publish(OwnReport::Obeyed(plan.cloned())));

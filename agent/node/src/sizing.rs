@@ -22,24 +22,22 @@ mod views;
 
 use std::time::Duration;
 
-use mtxfleet_leader::OwnReport;
-use mtxfleet_leader::election::{Duty, LeaseAnswer};
+use mtxfleet_leader::election::{Duty, Election, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
 use mtxfleet_leader::{
-    Assessed, Manner, Note, Orchestrator, Steered, distribution_orchestrator, ingestion_orchestrator,
+    Assessed, Manner, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
 };
-use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Token};
+use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Terms, TermsReport, Token};
 
-use super::View;
 use super::effect::Effect;
 use super::outbox::Outbox;
+use super::{NodeSettings, View};
 use cloud::{Cloud, Permission};
 use controls::Controls;
 use decisions::{DecisionLog, Made};
 use fenced::{FencedAnswer, FencedWrites};
-use leadership::Leadership;
 use plans::Plans;
 use renewing::Renewing;
 
@@ -58,14 +56,15 @@ const NO_TERM: Token = Token { epoch: 0, run: RunId(0) };
 
 #[derive(Debug)]
 pub struct Sizing {
-    pub leadership: Leadership,
+    pub election: Election,
+    /// What the others were told of it last.
+    said_terms: Option<TermsReport>,
     pub controls: Controls,
     pub plans: Plans,
     /// `None`: no cloud, the fleet neither grows nor ends machines.
     pub cloud: Option<Cloud>,
     /// `None`: this fleet only reports and drains.
     orchestrator: Option<Orchestrator>,
-    started: Mono,
     last: Option<Last>,
     pub log: DecisionLog,
 }
@@ -91,15 +90,19 @@ struct InputVersions {
 }
 
 impl Sizing {
-    pub fn new(
-        leadership: Leadership,
-        controls: Controls,
-        orchestrator: Option<Orchestrator>,
-        cloud: Option<Cloud>,
-        started: Mono,
-    ) -> Self {
-        let (plans, last, log) = Default::default();
-        Self { leadership, controls, plans, cloud, orchestrator, started, last, log }
+    /// Takes the orchestrator, and what was on disk, out of `settings`.
+    pub fn new(settings: &mut NodeSettings) -> Self {
+        let was_here = settings.leadership.terms != Terms::default();
+        Self {
+            election: settings.leadership.election(settings.facts.role, settings.id.clone()),
+            said_terms: None,
+            controls: Controls::new(std::mem::take(&mut settings.controls), was_here),
+            plans: Plans::default(),
+            cloud: settings.cloud.map(|cloud| Cloud::new(cloud, settings.replace, &settings.facts)),
+            orchestrator: settings.orchestrator.take(),
+            last: None,
+            log: DecisionLog::default(),
+        }
     }
 
     /// Decides by the policy of `new` from now on, or not at all. One that is as before changes nothing.
@@ -136,13 +139,13 @@ impl Sizing {
     /// Whether this node is the orchestrator of its role now.
     #[must_use]
     pub fn acts(&self, now: Mono) -> bool {
-        matches!(self.leadership.election.duty(now), Duty::Acting { .. })
+        matches!(self.election.duty(now), Duty::Acting { .. })
     }
 
     /// With the tick: whether the servers of dead members go on.
     pub fn ask_silent(&mut self, view: View<'_>, out: &mut Outbox) {
         let Some(Cloud { silent, .. }) = &mut self.cloud else { return };
-        match self.leadership.election.duty(view.now.mono) {
+        match self.election.duty(view.now.mono) {
             Duty::Acting { .. } | Duty::GrowOnly { .. } => silent.ask(view.now.mono, view.fleet, out),
             Duty::Following { .. } | Duty::Idle(_) => silent.rest(),
         }
@@ -156,7 +159,7 @@ impl Sizing {
 
     pub fn lease_answered(&mut self, view: View<'_>, role: Role, number: u64, answer: LeaseAnswer) {
         match &mut self.cloud {
-            _ if role == view.role() => self.leadership.election.answered(view.now.mono, number, answer),
+            _ if role == view.role() => self.election.answered(view.now.mono, number, answer),
             Some(cloud) => cloud.leaderless.lease_answered(number, &answer, &view.settings.leadership),
             None => {}
         }
@@ -175,9 +178,9 @@ impl Sizing {
 
     /// Decides, when this node acts, and what is counted has changed or time has passed.
     pub fn decide(&mut self, view: View<'_>, out: &mut Outbox) {
-        self.plans.hear(view.fleet, &mut self.leadership);
+        self.plans.hear(view.fleet, &mut self.election);
         let now = view.now;
-        let token = match self.leadership.election.duty(now.mono) {
+        let token = match self.election.duty(now.mono) {
             Duty::Acting { token, .. } => Some(token),
             Duty::GrowOnly { .. } => None,
             Duty::Following { .. } | Duty::Idle(_) => {
@@ -187,7 +190,7 @@ impl Sizing {
         };
         let known = self.known(view);
         let is_as_before = |last: &Last| last.known == known && now.mono < last.next;
-        if now.mono.since(self.started) < SETTLED_AFTER || self.last.as_ref().is_some_and(is_as_before) {
+        if view.uptime() < SETTLED_AFTER || self.last.as_ref().is_some_and(is_as_before) {
             return;
         }
         let Some(mut orchestrator) = self.orchestrator.take() else { return };
@@ -327,17 +330,14 @@ impl Sizing {
 
     /// After this node's own drain had its step: who leads, and what is asked of the cloud.
     pub fn carry_out(&mut self, view: View<'_>, when_drained: WhenDrained, out: &mut Outbox) {
-        self.leadership.turn(view.now.mono, view.state, out);
+        self.elect(view.now.mono, view.state, out);
+        // One that has just started has not heard who else is on its machine.
+        let stays = self.is_dry() || view.uptime() < SETTLED_AFTER;
         let may = Permission {
-            duty: self.leadership.election.duty(view.now.mono),
+            duty: self.election.duty(view.now.mono),
             is_dry: self.is_dry(),
-            terms: self.leadership.election.terms(),
-            // One that has just started has not heard who else is on its machine.
-            when_drained: if self.is_dry() || view.now.mono.since(self.started) < SETTLED_AFTER {
-                WhenDrained::Stays
-            } else {
-                when_drained
-            },
+            terms: self.election.terms(),
+            when_drained: if stays { WhenDrained::Stays } else { when_drained },
         };
         if let Some(cloud) = &mut self.cloud {
             cloud.turn(view, &may, |role| self.controls.paused(role).is_some(), out);

@@ -36,9 +36,8 @@ const LINGERS: Duration = Duration::from_secs(3);
 /// Who has just started has not heard everybody.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Verdict {
-    started: Mono,
     looked: Option<Mono>,
     /// What the edges found around this node.
     pub diagnostics: Vec<Finding>,
@@ -68,11 +67,6 @@ struct OpenProblem {
 }
 
 impl Verdict {
-    pub fn new(started: Mono) -> Self {
-        let (looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places) = Default::default();
-        Self { started, looked, diagnostics, names, own, silent_paths, is_last, has_met, known, places }
-    }
-
     /// False again for a while once it was true.
     pub fn is_due(&mut self, now: Mono) -> bool {
         let due = self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY);
@@ -138,8 +132,7 @@ impl Verdict {
             self.known.extract_if(.., |_, known| is_over(known)).map(|(_, known)| known).collect();
         let mut new = Vec::new();
         for known in self.known.values_mut().filter(|known| !known.told) {
-            known.told =
-                known.seen.since(known.since.0) >= known.kind.lasts && now.mono.since(self.started) >= SETTLED_AFTER;
+            known.told = known.seen.since(known.since.0) >= known.kind.lasts && view.uptime() >= SETTLED_AFTER;
             if known.told {
                 new.push(&*known);
             }
@@ -166,7 +159,7 @@ impl Verdict {
     #[must_use]
     pub fn view(&self, view: View<'_>, cluster: &str) -> HealthView {
         let problems = problems(self.known.values().filter(|known| known.told), &self.places);
-        let is_settled = self.looked.is_some_and(|looked| looked.since(self.started) >= SETTLED_AFTER);
+        let is_settled = self.looked.is_some_and(|looked| looked.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems.iter().all(|problem| problem.severity == Severity::Note);
         // For a minute its MediaMTX may be on its way up, and is no problem yet.
         let health = view.fleet.me().peer.load.as_ref().and_then(|load| load.health.as_ref());

@@ -1,8 +1,10 @@
 //! What each part sees of the rest. It changes none of it: what it wants of another is a value that `apply` hands over.
 
+use std::time::Duration;
+
 use mtxfleet_drain::Candidate;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Liveness, NodeState, Role};
+use mtxfleet_wire::{Liveness, Mono, NodeState, Role};
 
 use super::server::Server;
 use super::{NodeSettings, Now};
@@ -10,6 +12,8 @@ use super::{NodeSettings, Now};
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub now: Now,
+    /// Of this agent.
+    pub started: Mono,
     pub settings: &'a NodeSettings,
     /// Of this node.
     pub state: NodeState,
@@ -20,6 +24,11 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        self.now.mono.since(self.started)
+    }
+
     #[must_use]
     pub fn is_me(&self, member: &Member) -> bool {
         member.peer.node == self.settings.id

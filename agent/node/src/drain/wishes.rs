@@ -58,7 +58,7 @@ impl OwnDrain {
     /// What plans, its machine and other drains want of this node now. `makes_way`: why its machine is to go.
     pub(crate) fn wishes(&mut self, view: View<'_>, sizing: &Sizing, makes_way: Option<String>) -> Vec<Wish> {
         let (now, role) = (view.now.mono, view.role());
-        let plan = sizing.plans.obeyed(role, &sizing.leadership).map(|plan| &**plan);
+        let plan = sizing.plans.obeyed(role, &sizing.election).map(|plan| &**plan);
         let renewal = sizing.controls.renewal(role).filter(|order| !order.stopped).map_or(0, |order| order.version);
         self.by_plan.pass_time(now, plan, sizing.plans.of(role).map(|plan| plan.id), &view.settings.id, renewal);
         let is_idle = self.state == NodeState::Active && self.pending.is_none();

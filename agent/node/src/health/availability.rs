@@ -85,7 +85,7 @@ pub struct History {
     forgotten: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Availabilities {
     kept: BTreeMap<Subject, History>,
     looked: Option<Mono>,
@@ -113,7 +113,7 @@ impl Availabilities {
             // Nobody watched in between.
             history.up_since = history.up_since.filter(|_| was_away < SHORT_GAP);
         }
-        Self { kept, looked: None, looked_at: record.at, reckoned: None, saved: None, view: std::sync::Arc::default() }
+        Self { kept, looked_at: record.at, ..Self::default() }
     }
 
     /// True when [`Availabilities::look`] has something to do.

@@ -67,9 +67,8 @@ pub struct HealthSettings {
     pub disk_patience: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Ills {
-    settings: HealthSettings,
     started: Mono,
     /// Since when each sign is bad.
     bad_since: BTreeMap<Ill, Mono>,
@@ -94,35 +93,13 @@ pub struct Ills {
 
 impl Ills {
     #[must_use]
-    pub const fn new(now: Mono, settings: HealthSettings) -> Self {
-        Self {
-            settings,
-            started: now,
-            bad_since: BTreeMap::new(),
-            rtsp: None,
-            failed_checks: 0,
-            restarts: 0,
-            last_restart: None,
-            ill_since: None,
-            well_since: Some(now),
-            hopeless: false,
-            served: false,
-            unreachable: BTreeSet::new(),
-            checked: None,
-            sampled: None,
-            samples: 0,
-            asked_again: None,
-            asks: 0,
-        }
-    }
-
-    pub const fn follow(&mut self, settings: HealthSettings) {
-        self.settings = settings;
+    pub fn new(started: Mono) -> Self {
+        Self { started, ..Self::default() }
     }
 
     /// Takes in what is seen now. True: start MediaMTX again, at once. `in_service`: a node on its way out is left alone.
     #[must_use]
-    pub fn see(&mut self, now: Mono, signs: Signs, in_service: bool) -> bool {
+    pub fn see(&mut self, now: Mono, signs: Signs, in_service: bool, settings: HealthSettings) -> bool {
         self.served |= signs.server == Some(true);
         let server = match signs.server {
             // It has not come up yet: bad only when that lasts.
@@ -147,7 +124,7 @@ impl Ills {
         if !in_service {
             return false;
         }
-        let HealthSettings { can_restart, back_off, disk_patience } = self.settings;
+        let HealthSettings { can_restart, back_off, disk_patience } = settings;
         let pause = back_off * 3_u32.pow(self.restarts.saturating_sub(1).min(RESTARTS));
         let due = self.last_restart.is_none_or(|last| now.since(last) >= pause);
         if curable && can_restart && self.restarts < RESTARTS {
@@ -301,10 +278,19 @@ mod tests {
 
     /// Seconds at which MediaMTX was started again, and the first at which the node was hopeless.
     fn run(health: &mut Ills, signs: Signs, seconds: std::ops::Range<u64>) -> (Vec<u64>, Option<u64>) {
+        run_with(SETTINGS, health, signs, seconds)
+    }
+
+    fn run_with(
+        settings: HealthSettings,
+        health: &mut Ills,
+        signs: Signs,
+        seconds: std::ops::Range<u64>,
+    ) -> (Vec<u64>, Option<u64>) {
         let mut restarts = Vec::new();
         let mut hopeless = None;
         for second in seconds {
-            if health.see(at(second), signs, true) {
+            if health.see(at(second), signs, true, settings) {
                 restarts.push(second);
             }
             if health.report(at(second)).hopeless {
@@ -316,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_server_that_stays_away_is_restarted_with_back_off_and_then_the_node_asks_to_be_replaced() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         let (restarts, hopeless) = run(&mut health, AWAY, 100..1000);
         assert_eq!(restarts, [110, 140, 230]);
         assert_eq!(hopeless, Some(230 + 270));
@@ -325,7 +311,7 @@ mod tests {
 
     #[test]
     fn while_the_api_is_silent_the_rtsp_port_is_asked_more_often() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         run(&mut health, WELL, 0..1);
         let due = |health: &mut Ills, signs, seconds: std::ops::Range<u64>| -> Vec<u64> {
             seconds
@@ -341,10 +327,10 @@ mod tests {
 
     #[test]
     fn a_server_that_serves_on_beside_a_silent_api_is_given_a_minute() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         health.checked(at(100), true);
         assert_eq!(run(&mut health, AWAY, 100..170).0, [160]);
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         health.checked(at(100), true);
         assert_eq!(run(&mut health, AWAY, 100..115).0, [] as [u64; 0]);
         assert_eq!(health.report(at(115)).ills, [Ill::Server], "it is said all the same");
@@ -356,13 +342,13 @@ mod tests {
 
     #[test]
     fn without_a_command_there_is_no_restart_and_the_node_asks_after_two_minutes() {
-        let mut health = Ills::new(at(0), HealthSettings { can_restart: false, ..SETTINGS });
-        assert_eq!(run(&mut health, AWAY, 100..1000), (vec![], Some(230)));
+        let settings = HealthSettings { can_restart: false, ..SETTINGS };
+        assert_eq!(run_with(settings, &mut Ills::new(at(0)), AWAY, 100..1000), (vec![], Some(230)));
     }
 
     #[test]
     fn a_blink_is_no_illness_and_a_cure_ends_it() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         assert_eq!(run(&mut health, AWAY, 0..9).0, [] as [u64; 0]);
         run(&mut health, WELL, 9..10);
         assert_eq!(run(&mut health, AWAY, 10..25).0, [20]);
@@ -377,14 +363,14 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_said_never_restarted_and_hopeless_after_ten_minutes() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         assert_eq!(run(&mut health, FULL, 0..1000), (vec![], Some(610)));
         assert_eq!(health.report(at(1000)).ills, [Ill::Disk]);
     }
 
     #[test]
     fn streams_that_deliver_nothing_are_an_ill_and_no_streams_are_none() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         assert_eq!(run(&mut health, STILL, 0..40).0, [30]);
         run(&mut health, Signs { streams: None, ..WELL }, 40..41);
         assert_eq!(health.report(at(41)).ills, []);
@@ -392,21 +378,21 @@ mod tests {
 
     #[test]
     fn an_rtsp_port_that_fails_twice_is_an_ill() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         health.checked(at(0), false);
-        assert!(!health.see(at(9), WELL, true), "once is nothing, however long the next check takes");
+        assert!(!health.see(at(9), WELL, true, SETTINGS), "once is nothing, however long the next check takes");
         health.checked(at(10), true);
         health.checked(at(20), false);
-        assert!(!health.see(at(29), WELL, true), "nor is twice with an answer between");
+        assert!(!health.see(at(29), WELL, true, SETTINGS), "nor is twice with an answer between");
         health.checked(at(30), false);
-        assert!(health.see(at(30), WELL, true), "restarted");
+        assert!(health.see(at(30), WELL, true, SETTINGS), "restarted");
         health.checked(at(40), true);
         assert_eq!(health.report(at(40)).ills, []);
     }
 
     #[test]
     fn an_api_that_answers_oddly_is_told_and_neither_restarted_nor_replaced_unless_rtsp_fails_too() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         let odd = Signs { odd: true, ..WELL };
         assert_eq!(run(&mut health, odd, 0..2000), (vec![], None));
         assert_eq!(health.report(at(2000)).ills, [Ill::Api]);
@@ -418,7 +404,7 @@ mod tests {
     #[test]
     fn a_server_that_never_came_up_is_given_a_minute() {
         for server in [None, Some(false)] {
-            let mut health = Ills::new(at(0), SETTINGS);
+            let mut health = Ills::new(at(0));
             let never = Signs { server, ..Signs::default() };
             assert!(health.report(at(0)).starting);
             assert_eq!(run(&mut health, never, 0..75).0, [70]);
@@ -428,16 +414,16 @@ mod tests {
 
     #[test]
     fn a_node_on_its_way_out_is_left_alone() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         for second in 0..600 {
-            assert!(!health.see(at(second), AWAY, false));
+            assert!(!health.see(at(second), AWAY, false, SETTINGS));
         }
         assert!(!health.report(at(600)).hopeless);
     }
 
     #[test]
     fn every_peer_has_its_turn_and_those_gone_are_forgotten() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         let peers: Vec<u32> = (0..7).collect();
         let mut seen = BTreeSet::new();
         for round in 0..3 {
@@ -456,7 +442,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_did_not_answer_is_asked_again_every_few_seconds_until_it_does() {
-        let mut health = Ills::new(at(0), SETTINGS);
+        let mut health = Ills::new(at(0));
         let asked = |health: &mut Ills, seconds: std::ops::Range<u64>| -> Vec<u64> {
             seconds.filter(|second| !health.ask_again(at(*second)).is_empty()).collect()
         };

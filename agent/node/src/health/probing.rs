@@ -22,9 +22,8 @@ const HEARD_WITHIN: Duration = Duration::from_secs(15);
 /// Streams tried at once, of as many owners as possible: what ails one camera, or one owner, does not ail this node.
 const TRIED: usize = 3;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Probing {
-    started: Mono,
     /// When MediaMTX was first sent to an owner since a stream flowed.
     sent: Option<Mono>,
     /// Read by this node itself now.
@@ -42,11 +41,6 @@ pub struct Probing {
 }
 
 impl Probing {
-    pub fn new(started: Mono) -> Self {
-        let (sent, streams, heard_owner, heard_anybody, has_met) = Default::default();
-        Self { started, sent, streams, heard_owner, heard_anybody, has_met, other_keys: 0, most_other_keys: 0 }
-    }
-
     pub fn hear(&mut self, now: Mono, fleet: &Fleet) {
         self.heard_anybody |= fleet.others().any(|member| member.liveness == Liveness::Alive);
         if hears_owner(fleet) {
@@ -72,7 +66,7 @@ impl Probing {
             _ if view.server.flows() || hears_owner(view.fleet) => Some(true),
             Some(heard) => Some(now.since(heard) < HEARD_WITHIN),
             None if self.other_keys > 0 => Some(false),
-            None => (now.since(self.started) >= HEARD_WITHIN).then_some(true),
+            None => (view.uptime() >= HEARD_WITHIN).then_some(true),
         }
     }
 

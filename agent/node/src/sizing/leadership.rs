@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mtxfleet_leader::Fleet;
-use mtxfleet_leader::OwnReport;
-use mtxfleet_leader::election::{Election, Neighbour};
-use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport};
+use mtxfleet_leader::election::{Election, ElectionSettings, Neighbour};
+use mtxfleet_leader::{Fleet, OwnReport};
+use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms};
 
+use super::Sizing;
 use crate::effect::Effect;
 use crate::outbox::Outbox;
 
@@ -22,37 +22,32 @@ pub struct LeadershipSettings {
     pub lease_ttl: Duration,
 }
 
-#[derive(Debug)]
-pub struct Leadership {
-    pub election: Election,
-    said: Option<TermsReport>,
+impl LeadershipSettings {
+    pub(super) fn election(self, role: Role, node: NodeId) -> Election {
+        let rules = ElectionSettings { candidate: self.candidate, ttl: self.lease_ttl };
+        Election::new(role, node, self.run, rules, self.terms)
+    }
 }
 
-impl Leadership {
-    pub fn new(role: Role, node: NodeId, settings: LeadershipSettings) -> Self {
-        let rules =
-            mtxfleet_leader::election::ElectionSettings { candidate: settings.candidate, ttl: settings.lease_ttl };
-        Self { election: Election::new(role, node, settings.run, rules, settings.terms), said: None }
-    }
-
-    pub fn hear(&mut self, now: Mono, fleet: &Fleet) {
+impl Sizing {
+    pub fn hear_terms(&mut self, now: Mono, fleet: &Fleet) {
         let neighbours: Vec<Neighbour<'_>> = fleet.others().map(Neighbour::from).collect();
         self.election.hear(now, &neighbours);
     }
 
     /// One turn, with this node in `state`: what is asked of Redis, kept, and told.
-    pub fn turn(&mut self, now: Mono, state: NodeState, out: &mut Outbox) {
+    pub fn elect(&mut self, now: Mono, state: NodeState, out: &mut Outbox) {
         out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));
         let report = self.election.report(now);
-        if self.said.as_ref() != Some(&report) {
-            self.said = Some(report.clone());
+        if self.said_terms.as_ref() != Some(&report) {
+            self.said_terms = Some(report.clone());
             out.push(Effect::Publish(OwnReport::Terms(report)));
         }
     }
 
     /// The agent is about to stop: it gives back what another can take up at once.
-    pub fn stop(&mut self, now: Mono, out: &mut Outbox) {
+    pub fn resign(&mut self, now: Mono, out: &mut Outbox) {
         out.extend(self.election.stop(now).into_iter().map(Effect::Lease));
         out.push(Effect::Publish(OwnReport::Terms(self.election.report(now))));
     }

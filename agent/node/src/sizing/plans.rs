@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mtxfleet_leader::election::Election;
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{NodeState, Role};
-
-use super::leadership::Leadership;
 
 #[derive(Debug, Default)]
 pub struct Plans(BTreeMap<Role, Arc<Plan>>);
@@ -21,15 +20,15 @@ impl Plans {
 
     /// None when a later term than its own has been heard of.
     #[must_use]
-    pub fn obeyed(&self, role: Role, leadership: &Leadership) -> Option<&Arc<Plan>> {
-        self.of(role).filter(|plan| leadership.election.accepts(role, plan.token()))
+    pub fn obeyed(&self, role: Role, election: &Election) -> Option<&Arc<Plan>> {
+        self.of(role).filter(|plan| election.accepts(role, plan.token()))
     }
 
     pub fn make(&mut self, plan: Plan) {
         self.0.insert(plan.role, Arc::new(plan));
     }
 
-    pub fn hear(&mut self, fleet: &Fleet, Leadership { election, .. }: &mut Leadership) {
+    pub fn hear(&mut self, fleet: &Fleet, election: &mut Election) {
         for member in fleet.others() {
             let Some(plan) = &member.peer.plan else { continue };
             let known = self.of(plan.role);

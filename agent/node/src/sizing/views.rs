@@ -60,7 +60,7 @@ impl Sizing {
     fn own_standing(&self, view: View<'_>) -> (StandingView, String, Leader) {
         let me = |epoch| Some((view.settings.id.clone(), epoch));
         let heard = || heard_leader(view, view.role());
-        match self.leadership.election.duty(view.now.mono) {
+        match self.election.duty(view.now.mono) {
             Duty::Acting { token, .. } => (StandingView::Acting, String::new(), me(Some(token.epoch))),
             Duty::GrowOnly { token } => {
                 (StandingView::GrowOnly, "Redis is away".to_owned(), me(token.map(|token| token.epoch)))
