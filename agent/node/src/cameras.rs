@@ -37,6 +37,7 @@ use super::View;
 use super::drain::OwnDrain;
 use super::effect::{Effect, PullOrders};
 use super::event::PullsReport;
+use super::memory::{is_due, since_when};
 use super::outbox::Outbox;
 use crate::inventory::{Camera, Inventory};
 use asking::Asking;
@@ -282,8 +283,7 @@ impl Cameras {
         let let_go_of = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
         let is_delivered = |stream: &&StreamName| self.is_withdrawn(stream, &view.settings.id, view.fleet);
         let delivered = paths.ours.iter().chain(let_go_of).filter(is_delivered);
-        let since = |stream: &StreamName| (stream.clone(), before.get(stream).copied().unwrap_or(view.now.mono));
-        self.elsewhere = delivered.map(since).collect();
+        self.elsewhere = since_when(&before, view.now.mono, delivered.cloned());
     }
 
     fn pull_orders(
@@ -403,20 +403,14 @@ impl Cameras {
         let is_connected = |stream: &StreamName| view.server.path(stream.as_str()).is_some_and(|path| path.available);
         let pulled = || orders.pull.iter().map(|camera| &camera.name).filter(|stream| paths.ours.contains(*stream));
         let lacks = pulled().any(|stream| !view.server.has_path(stream));
-        if lacks && self.checked.is_none_or(|checked| view.now.mono.since(checked) >= CHECK_EVERY) {
-            self.checked = Some(view.now.mono);
+        if lacks && is_due(&mut self.checked, view.now.mono, CHECK_EVERY) {
             out.push(Effect::CheckPulls);
         }
-        let mut before = std::mem::take(&mut self.silent);
         let away = |stream: &&StreamName| !is_available(stream);
         // Its path may be on its way back from the agent, which has asked it.
-        let is_known = |stream: &&StreamName| paths.ours.contains(*stream) || before.contains_key(*stream);
+        let is_known = |stream: &&StreamName| paths.ours.contains(*stream) || self.silent.contains_key(*stream);
         let pulled = orders.pull.iter().map(|camera| &camera.name).filter(away).filter(is_known);
-        let silent: Vec<&StreamName> = pulled.chain(orders.asked.iter().filter(away)).collect();
-        for stream in silent {
-            let since = before.remove(stream).unwrap_or(view.now.mono);
-            self.silent.insert(stream.clone(), since);
-        }
+        self.silent = since_when(&self.silent, view.now.mono, pulled.chain(orders.asked.iter().filter(away)).cloned());
         let over = |(stream, since): (&StreamName, &Mono)| {
             let longest = if is_connected(stream) { SENDS_NOTHING_AFTER } else { UNREACHABLE_AFTER };
             let is_over = view.now.mono.since(*since) >= longest;

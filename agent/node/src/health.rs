@@ -17,7 +17,7 @@ use super::View;
 use super::effect::{CheckList, Effect, PeerToCheck};
 use super::event::Checked;
 use super::outbox::Outbox;
-use availability::{Availabilities, clusters};
+use availability::Availabilities;
 use ills::{Ills, Signs};
 use probing::Probing;
 
@@ -146,7 +146,9 @@ impl Health {
         // Of the others nobody knows whether they find streams.
         let finds_streams = |member: &Member| !view.is_me(member) || self.probing.finds_streams(view) != Some(false);
         let serves = |role| view.fleet.everyone().any(|member| member.serves(role) && finds_streams(member));
-        let mut seen: Vec<(Subject, bool)> = clusters(serves).into();
+        // Both clusters, whether or not anybody is in them.
+        let mut seen =
+            [Role::Ingestion, Role::Distribution].map(|role| (Subject::Cluster(role), serves(role))).to_vec();
         let mut streams: BTreeMap<&StreamName, bool> = BTreeMap::new();
         for member in view.fleet.everyone() {
             let is_alive = member.liveness == Liveness::Alive;
@@ -159,7 +161,7 @@ impl Health {
             }
         }
         seen.extend(streams.into_iter().map(|(name, flows)| (Subject::Stream(name.to_string()), flows)));
-        if self.availability.look(now.mono, now.wall, seen).save {
+        if self.availability.look(now.mono, now.wall, seen) {
             out.push(Effect::KeepAvailability);
         }
         let alive = view.fleet.everyone().filter(|member| member.liveness == Liveness::Alive);

@@ -23,6 +23,7 @@ pub mod event;
 pub mod health;
 pub mod inventory;
 mod machine;
+mod memory;
 mod outbox;
 pub mod publishing;
 pub mod server;

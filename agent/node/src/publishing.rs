@@ -24,6 +24,7 @@ use super::cameras::Cameras;
 use super::drain::{OwnDrain, Saved};
 use super::effect::{BalancerWord, Effect, Pace, StreamOwner};
 use super::health::Health;
+use super::memory::{is_due, is_news};
 use super::outbox::Outbox;
 use super::sizing::Sizing;
 use balancers::Balancers;
@@ -76,15 +77,6 @@ struct Said {
     cameras: Option<CamerasReport>,
     saved: Option<Option<Saved>>,
     pace: Option<Pace>,
-}
-
-/// Takes `new` into `said` and tells whether that is news.
-fn is_news<T: PartialEq + Clone>(said: &mut Option<T>, new: &T) -> bool {
-    if said.as_ref() == Some(new) {
-        return false;
-    }
-    *said = Some(new.clone());
-    true
 }
 
 /// Another ingestion node drains: where its cameras come is to be known at once, since all who watch them wait for that.
@@ -239,8 +231,7 @@ impl Publishing {
         if is_news(&mut self.said.let_go, &let_go) {
             self.said.let_go_at = Some(now);
             out.push(Effect::LetGo(let_go));
-        } else if is_listed && self.said.let_go_at.is_none_or(|at| now.since(at) >= LET_GO_WITHIN) {
-            self.said.let_go_at = Some(now);
+        } else if is_listed && is_due(&mut self.said.let_go_at, now, LET_GO_WITHIN) {
             out.push(Effect::CheckLetGo);
         }
     }

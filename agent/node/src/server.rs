@@ -19,6 +19,7 @@ use mtxfleet_leader::Fleet;
 use mtxfleet_wire::{Bitrate, CameraSource, Liveness, Mono, Role, ServerHealth, StreamName, StreamReport};
 
 use super::NodeSettings;
+use super::memory::since_when;
 use claims::Claims;
 use readers::Readers;
 use sample::{MachineSample, OwnFile, PathSample, ServerProblem, ServerSample};
@@ -96,8 +97,7 @@ impl Server {
             self.streams = streams.into();
         }
         let before = std::mem::take(&mut self.sessions);
-        let began = |session: &String| (session.clone(), before.get(session).copied().unwrap_or(sample.at));
-        self.sessions = self.readers.protocols.keys().map(began).collect();
+        self.sessions = since_when(&before, sample.at, self.readers.protocols.keys().cloned());
         if self.sessions.keys().any(|session| !before.contains_key(session)) {
             self.last_new_session = Some(sample.at);
         }

@@ -23,6 +23,7 @@ use mtxfleet_wire::{
 };
 
 use super::View;
+use super::memory::is_due;
 use super::outbox::Outbox;
 use super::publishing::Told;
 use super::publishing::balancers::Balancers;
@@ -69,11 +70,7 @@ struct OpenProblem {
 impl Verdict {
     /// False again for a while once it was true.
     pub fn is_due(&mut self, now: Mono) -> bool {
-        let due = self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY);
-        if due {
-            self.looked = Some(now);
-        }
-        due
+        is_due(&mut self.looked, now, LOOK_EVERY)
     }
 
     /// Once a second. `archive_fails`: why the archive takes nothing.

@@ -11,6 +11,7 @@ use mtxfleet_wire::{Liveness, Mono, NodeId, StreamName};
 use super::Cameras;
 use crate::View;
 use crate::effect::{CheckList, Effect};
+use crate::memory::{is_due, is_news};
 use crate::outbox::Outbox;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -23,9 +24,9 @@ pub(super) struct Crashed {
     placed: BTreeMap<StreamName, NodeId>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Suspect {
-    asked: Mono,
+    asked: Option<Mono>,
     is_silent: bool,
 }
 
@@ -33,7 +34,6 @@ impl Cameras {
     /// Asks those that are suspected for a sign of life, and places their cameras without them.
     pub(super) fn look_for_crashed(&mut self, view: View<'_>, out: &mut Outbox) {
         let Self { crashed, placed_of: Some((hash, takers)), inventory: Some(inventory), .. } = self else { return };
-        let now = view.now.mono;
         let suspects: BTreeMap<&NodeId, &String> = takers
             .iter()
             .filter_map(|taker| view.fleet.get(taker))
@@ -44,13 +44,8 @@ impl Cameras {
         crashed.suspects.retain(|node, _| suspects.contains_key(node));
         let mut ask = Vec::new();
         for (node, rtsp) in suspects {
-            let suspect = crashed.suspects.get_mut(node);
-            if suspect.as_ref().is_none_or(|suspect| now.since(suspect.asked) >= ASK_EVERY) {
+            if is_due(&mut crashed.suspects.entry(node.clone()).or_default().asked, view.now.mono, ASK_EVERY) {
                 ask.push((node.clone(), rtsp.clone()));
-                match suspect {
-                    Some(suspect) => suspect.asked = now,
-                    None => _ = crashed.suspects.insert(node.clone(), Suspect { asked: now, is_silent: false }),
-                }
             }
         }
         if !ask.is_empty() {
@@ -61,11 +56,9 @@ impl Cameras {
             (crashed.placed_of, crashed.placed) = Default::default();
             return;
         }
-        let of = Some((hash.clone(), left));
-        if crashed.placed_of != of {
-            let left = of.as_ref().map(|(_, left)| left.clone()).unwrap_or_default();
-            crashed.placed = place(inventory.names(), &left);
-            crashed.placed_of = of;
+        let of = (hash.clone(), left);
+        if is_news(&mut crashed.placed_of, &of) {
+            crashed.placed = place(inventory.names(), &of.1);
         }
     }
 

@@ -9,6 +9,7 @@ use mtxfleet_wire::{CamerasReport, Liveness, NodeId, StreamName, rendezvous_scor
 
 use super::Cameras;
 use crate::View;
+use crate::memory::since_when;
 
 /// A file that is being copied to all nodes is there by then.
 const TAKEN_IN_AFTER: Duration = Duration::from_secs(15);
@@ -32,8 +33,7 @@ impl Cameras {
             let is_unknown = |member: &Member| !self.has_our_inventory(member) && !tries_in_vain(member, stream);
             !delivered.contains(*stream) && target.is_some_and(is_unknown)
         };
-        let since = |stream: &StreamName| (stream.clone(), before.get(stream).copied().unwrap_or(view.now.mono));
-        self.orphans = inventory.cameras.keys().filter(is_orphan).map(since).collect();
+        self.orphans = since_when(&before, view.now.mono, inventory.cameras.keys().filter(is_orphan).cloned());
     }
 
     /// Whether an orphan is this node's to take in: of all whose inventory is like ours one, and the same by everybody's word.

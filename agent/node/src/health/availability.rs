@@ -24,8 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hours::Hours;
-use mtxfleet_wire::{Availability, AvailabilityLine, AvailabilityView, Mono, Role, StreamName, Subject, UnixMillis};
+use mtxfleet_wire::{Availability, AvailabilityLine, AvailabilityView, Mono, StreamName, Subject, UnixMillis};
 use serde::{Deserialize, Serialize};
+
+use crate::memory::is_due;
 
 /// Time between two looks. An outage shorter than this may pass unseen.
 pub const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -95,12 +97,6 @@ pub struct Availabilities {
     view: std::sync::Arc<AvailabilityView>,
 }
 
-/// What is to be done after a look.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Due {
-    pub save: bool,
-}
-
 impl Availabilities {
     /// Goes on from what was kept; what this version cannot have written is left out.
     #[must_use]
@@ -122,10 +118,10 @@ impl Availabilities {
         self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY)
     }
 
-    /// Takes in who is available now. A stream that was known and is not in `seen` is not available.
-    pub fn look(&mut self, now: Mono, wall: UnixMillis, seen: impl IntoIterator<Item = (Subject, bool)>) -> Due {
+    /// Takes in who is available now. A stream that was known and is not in `seen` is not available. True: the record is to be saved.
+    pub fn look(&mut self, now: Mono, wall: UnixMillis, seen: impl IntoIterator<Item = (Subject, bool)>) -> bool {
         if self.looked.is_none() && wall < self.looked_at && now < Mono(CLOCK_IS_SET_WITHIN) {
-            return Due::default();
+            return false;
         }
         let passed = self.looked.map(|looked| now.since(looked)).unwrap_or_default();
         let passed = if passed > WATCHED_AT_MOST { Duration::ZERO } else { passed };
@@ -147,16 +143,12 @@ impl Availabilities {
                 Subject::Node(_) | Subject::Cluster(_) => history.up_since = None,
             }
         }
-        let reckon = self.reckoned.is_none_or(|reckoned| now.since(reckoned) >= RECKON_EVERY);
-        if reckon {
-            self.reckoned = Some(now);
+        if is_due(&mut self.reckoned, now, RECKON_EVERY) {
             self.reckon(wall);
         }
-        let save = self.saved.is_some_and(|saved| now.since(saved) >= SAVE_EVERY);
-        if save || self.saved.is_none() {
-            self.saved = Some(now);
-        }
-        Due { save }
+        // The first look has nothing to save.
+        self.saved.get_or_insert(now);
+        is_due(&mut self.saved, now, SAVE_EVERY)
     }
 
     /// Which streams are published by their cameras, and which are pulled.
@@ -248,9 +240,9 @@ impl Availabilities {
         let line = |(of, history): (&Subject, &History)| AvailabilityLine {
             of: of.clone(),
             up_since: history.up_since,
-            day: history.last_hours(wall, HOURS as u64),
-            week: history.last_days(wall, 7),
-            month: history.last_days(wall, 30),
+            day: sum(&history.hours, wall.0 / 1_000 / HOUR, HOURS as u64),
+            week: sum(&history.days, wall.0 / 1_000 / DAY, 7),
+            month: sum(&history.days, wall.0 / 1_000 / DAY, 30),
         };
         let lines = self.kept.iter().filter(|(_, history)| !history.forgotten).map(line).collect();
         self.view = std::sync::Arc::new(AvailabilityView { at: wall, lines });
@@ -337,14 +329,6 @@ impl History {
         }
         self.there.forget(day);
     }
-
-    fn last_hours(&self, wall: UnixMillis, count: u64) -> Availability {
-        sum(&self.hours, wall.0 / 1_000 / HOUR, count)
-    }
-
-    fn last_days(&self, wall: UnixMillis, count: u64) -> Availability {
-        sum(&self.days, wall.0 / 1_000 / DAY, count)
-    }
 }
 
 fn sum(buckets: &BTreeMap<u64, (u32, u32)>, last: u64, count: u64) -> Availability {
@@ -354,12 +338,6 @@ fn sum(buckets: &BTreeMap<u64, (u32, u32)>, last: u64, count: u64) -> Availabili
         sum.watched_seconds += u64::from(*watched);
     }
     sum
-}
-
-/// Both clusters, whether or not anybody is in them.
-#[must_use]
-pub fn clusters(serving: impl Fn(Role) -> bool) -> [(Subject, bool); 2] {
-    [Role::Ingestion, Role::Distribution].map(|role| (Subject::Cluster(role), serving(role)))
 }
 
 #[cfg(test)]

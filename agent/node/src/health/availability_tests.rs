@@ -306,7 +306,7 @@ fn what_is_up_stays_up_over_a_restart_of_the_agent_and_not_over_a_long_absence()
 fn it_is_saved_once_a_minute_and_bounded() {
     let mut kept = Availabilities::new(None, wall(0));
     let many = |from: u64| (0..3_000).map(move |n| (stream(&format!("cam{}", from + n)), true));
-    let saves = (0..300).step_by(5).filter(|second| kept.look(mono(*second), wall(*second), many(0)).save).count();
+    let saves = (0..300).step_by(5).filter(|second| kept.look(mono(*second), wall(*second), many(0))).count();
     assert_eq!(saves, 4);
     kept.look(mono(400), wall(400), many(10_000).chain([(node("a"), true)]));
     kept.reckon(wall(400));
@@ -374,7 +374,7 @@ fn a_clock_that_is_not_set_yet_after_a_start_costs_nothing_of_the_record() {
     let mut kept = Availabilities::new(Some(world.kept.record()), wall(0));
     let seen = || [(node("a"), true)];
     for second in (5..300).step_by(5) {
-        assert_eq!(kept.look(mono(second), wall(second), seen()), Due::default());
+        assert!(!kept.look(mono(second), wall(second), seen()));
     }
     kept.look(mono(300), wall(3 * DAY + 300), seen());
     let month = |kept: &Availabilities| kept.view().lines[0].month.watched_seconds;

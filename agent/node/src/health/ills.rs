@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use mtxfleet_wire::{HealthReport, Ill, Mono, NodeId};
 
+use crate::memory::is_due;
+
 /// MediaMTX is restarted by its own supervisor first, if it has one.
 const SERVER_GRACE: Duration = Duration::from_secs(10);
 /// An agent and its server start together, and a large configuration takes its time.
@@ -187,29 +189,22 @@ impl Ills {
     pub fn check_is_due(&mut self, now: Mono) -> bool {
         let in_doubt = self.bad_since.contains_key(&Ill::Server);
         let pause = if in_doubt { CHECK_EVERY_IN_DOUBT } else { CHECK_EVERY };
-        let due = self.checked.is_none_or(|checked| now.since(checked) >= pause);
-        if due {
-            self.checked = Some(now);
-        }
-        due
+        is_due(&mut self.checked, now, pause)
     }
 
     /// Which of `peers` to check now: a few in turn, so that each is checked by some nodes and none by all at once.
     pub fn sample<T>(&mut self, now: Mono, peers: Vec<T>) -> Vec<T> {
-        if peers.is_empty() || self.sampled.is_some_and(|sampled| now.since(sampled) < SAMPLE_EVERY) {
+        if peers.is_empty() || !is_due(&mut self.sampled, now, SAMPLE_EVERY) {
             return Vec::new();
         }
-        self.sampled = Some(now);
         in_turn(peers, &mut self.samples, SAMPLE)
     }
 
     /// Peers that did not answer, and are to be asked again now: what is told of them is to be over when they are back.
     pub fn ask_again(&mut self, now: Mono) -> Vec<NodeId> {
-        let waits = self.asked_again.is_some_and(|asked| now.since(asked) < CHECK_EVERY_IN_DOUBT);
-        if self.unreachable.is_empty() || waits {
+        if self.unreachable.is_empty() || !is_due(&mut self.asked_again, now, CHECK_EVERY_IN_DOUBT) {
             return Vec::new();
         }
-        self.asked_again = Some(now);
         in_turn(self.unreachable.iter().cloned().collect(), &mut self.asks, ASKED_AGAIN)
     }
 

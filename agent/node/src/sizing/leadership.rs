@@ -8,6 +8,7 @@ use mtxfleet_wire::{Mono, NodeId, NodeState, Role, RunId, Terms};
 
 use super::Sizing;
 use crate::effect::Effect;
+use crate::memory::is_news;
 use crate::outbox::Outbox;
 
 #[derive(Debug, Clone, Copy)]
@@ -40,8 +41,7 @@ impl Sizing {
         out.extend(self.election.tick(now, state).into_iter().map(Effect::Lease));
         out.extend(self.election.to_save(now).map(Effect::SaveTerms));
         let report = self.election.report(now);
-        if self.said_terms.as_ref() != Some(&report) {
-            self.said_terms = Some(report.clone());
+        if is_news(&mut self.said_terms, &report) {
             out.push(Effect::Publish(OwnReport::Terms(report)));
         }
     }

@@ -13,6 +13,7 @@ use mtxfleet_leader::{Assessed, Fleet};
 use mtxfleet_wire::{EventKind, InstanceId, Mono, Role};
 
 use crate::View;
+use crate::memory::is_due;
 use crate::outbox::Outbox;
 
 const JUDGE_EVERY: Duration = Duration::from_secs(1);
@@ -52,10 +53,9 @@ impl Replacing {
         out: &mut Outbox,
     ) -> Option<BTreeSet<InstanceId>> {
         let now = view.now.mono;
-        if self.judged.is_some_and(|judged| now.since(judged) < JUDGE_EVERY) {
+        if !is_due(&mut self.judged, now, JUDGE_EVERY) {
             return None;
         }
-        self.judged = Some(now);
         let verdict = self.replacer.judge(now, view.role(), &seen(), group);
         for (instance, why) in verdict.replace.iter().filter(|(new, _)| !self.verdict.replace.contains_key(*new)) {
             say_replaced(view, instance, why, out);

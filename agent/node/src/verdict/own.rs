@@ -14,6 +14,7 @@ use mtxfleet_wire::{
 use super::kinds;
 use crate::View;
 use crate::cameras::UNREACHABLE_AFTER;
+use crate::memory::since_when;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::Open;
 
@@ -118,11 +119,7 @@ pub fn silent_paths(
     let silent = view.server.paths.iter().filter(|path| path.is_pulled() && !path.available);
     let silent = silent.filter(|path| !view.server.is_on_demand(&path.name));
     let silent = silent.filter_map(|path| StreamName::new(path.name.as_str()).ok());
-    let since = |stream: StreamName| {
-        let since = before.get(&stream).copied().unwrap_or(view.now.mono);
-        (stream, since)
-    };
-    silent.filter(|stream| !manages(stream) && !delivers(stream)).map(since).collect()
+    since_when(before, view.now.mono, silent.filter(|stream| !manages(stream) && !delivers(stream)))
 }
 
 /// Not all of very many: what else is wrong has to be told, too.
