@@ -421,7 +421,8 @@ impl Node {
     fn judge(&mut self, now: Now) {
         let told = Told { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
         let archive_fails = self.archived.as_ref().and_then(|archived| archived.why.as_deref());
-        self.verdict.judge(view!(self, now), told, &self.publishing.balancers, archive_fails, &mut self.out);
+        self.verdict.find_own(view!(self, now), told, &self.publishing.balancers, archive_fails);
+        self.verdict.judge(view!(self, now), told, &mut self.out);
     }
 
     /// The world; gives back all that this turn wants done.

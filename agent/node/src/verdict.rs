@@ -26,8 +26,6 @@ use super::View;
 use super::memory::is_due;
 use super::outbox::Outbox;
 use super::publishing::Told;
-use super::publishing::balancers::Balancers;
-use finds::{Evidence, Found};
 use kinds::Kind;
 use names::StableNames;
 
@@ -49,12 +47,8 @@ pub struct Verdict {
     silent_paths: BTreeMap<StreamName, Mono>,
     /// All others that were known have left service: this node is the last, and misses nobody.
     is_last: bool,
-    /// It has known a node of another machine.
-    has_met: bool,
     /// By kind, then by whom it concerns.
     known: BTreeMap<(&'static str, String), OpenProblem>,
-    /// By node; of this one also under an empty name.
-    places: BTreeMap<String, Installation>,
 }
 
 #[derive(Debug)]
@@ -73,60 +67,16 @@ impl Verdict {
         is_due(&mut self.looked, now, LOOK_EVERY)
     }
 
-    /// Once a second. `archive_fails`: why the archive takes nothing.
-    pub fn judge(
-        &mut self,
-        view: View<'_>,
-        of: Told<'_>,
-        balancers: &Balancers,
-        archive_fails: Option<&str>,
-        out: &mut Outbox,
-    ) {
+    /// Once a second. Takes in what is wrong now, and says what is new and what is over, where no other node does that sees the same.
+    pub fn judge(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
         let now = view.now;
-        self.is_last = own::is_last(view, self.is_last);
-        self.has_met = own::has_met(view, self.has_met);
-        self.silent_paths = own::silent_paths(view, &self.silent_paths, |stream| of.cameras.manages(stream));
-        let mut around = names::astray(view, &self.names);
-        around.extend(names::hiding_clients(view, &self.names));
-        around.extend(self.diagnostics.iter().cloned());
-        around.extend(names::unasked(view, &self.names));
-        // Where it knows nobody at all, that is told.
-        let is_apart = view.settings.expected.elsewhere && !self.has_met && view.fleet.others().next().is_some();
-        around.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(&view.settings.id, "")));
-        around.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(&view.settings.id, why)));
-        around.extend(own::disk(view, &of.health.report));
-        let cloud = of.sizing.cloud.as_ref().map(|cloud| cloud.growing.notes(now.mono));
-        around.extend(cloud.and_then(|notes| own::refused_by_cloud(view.role(), notes)));
-        around.extend(own::told_of_paths(view, &self.silent_paths));
-        let (drain, cameras_publish) = (of.drain.view(now.mono), of.health.availability.knows_publishers());
-        self.own = own::findings(view, &around, balancers, drain.as_ref(), cameras_publish, self.is_last);
-        let is_expected =
-            |role: &Role| view.fleet.everyone().any(|member| member.serves(*role) && stands(view, member));
-        let roles = [Role::Ingestion, Role::Distribution];
-        let seen = Evidence {
-            view,
-            missed: of.health.availability.missed().collect(),
-            not_led: roles.into_iter().filter(is_expected).filter(|role| !of.sizing.is_led(view, *role)).collect(),
-            paused: roles.into_iter().filter_map(|role| of.sizing.controls.paused(role)).collect(),
-        };
-        let facts = view.fleet.everyone().filter_map(|member| Some((member, member.peer.facts.as_ref()?)));
-        let place = |facts: &NodeFacts| Installation { unit: facts.unit.clone(), config: facts.config.clone() };
-        self.places = facts.map(|(member, facts)| (member.peer.node.to_string(), place(facts))).collect();
-        self.places.insert(String::new(), place(&view.settings.facts));
-        self.take_in(view, finds::all(&seen), out);
-    }
-
-    /// Takes in what is wrong now, and says what is new and what is over, where no other node does that sees the same.
-    fn take_in(&mut self, view: View<'_>, found: Found, out: &mut Outbox) {
-        let now = view.now;
-        for (key, (kind, concerned, helps)) in found {
+        for (key, (kind, concerned, helps)) in finds::all(view, of) {
             let known = self.known.remove(&key);
             let (since, told) = known.map_or(((now.mono, now.wall), false), |known| (known.since, known.told));
             self.known.insert(key, OpenProblem { kind, concerned, helps, since, seen: now.mono, told });
         }
-        let is_over = |known: &OpenProblem| now.mono.since(known.seen) >= LINGERS;
-        let over: Vec<OpenProblem> =
-            self.known.extract_if(.., |_, known| is_over(known)).map(|(_, known)| known).collect();
+        let over = self.known.extract_if(.., |_, known| now.mono.since(known.seen) >= LINGERS);
+        let over: Vec<OpenProblem> = over.map(|(_, known)| known).collect();
         let mut new = Vec::new();
         for known in self.known.values_mut().filter(|known| !known.told) {
             known.told = known.seen.since(known.since.0) >= known.kind.lasts && view.uptime() >= SETTLED_AFTER;
@@ -135,7 +85,7 @@ impl Verdict {
             }
         }
         let new = new.into_iter().filter(|_| view.fleet.speaks_for_the_dead());
-        for problem in problems(new, &self.places) {
+        for problem in problems(new, view) {
             out.announce(EventKind::ProblemFound(problem));
         }
         // An agent that was started since does not know of it.
@@ -148,14 +98,14 @@ impl Verdict {
                     && started.is_none_or(|started| started <= known.since.1 || now.wall.since(started) >= least)
             })
         };
-        for problem in problems(over.iter().filter(|known| known.told && !is_known_before(known)), &self.places) {
+        for problem in problems(over.iter().filter(|known| known.told && !is_known_before(known)), view) {
             out.announce(EventKind::ProblemSolved(problem));
         }
     }
 
     #[must_use]
     pub fn view(&self, view: View<'_>, cluster: &str) -> HealthView {
-        let problems = problems(self.known.values().filter(|known| known.told), &self.places);
+        let problems = problems(self.known.values().filter(|known| known.told), view);
         let is_settled = self.looked.is_some_and(|looked| looked.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems.iter().all(|problem| problem.severity == Severity::Note);
         // For a minute its MediaMTX may be on its way up, and is no problem yet.
@@ -180,25 +130,26 @@ impl Verdict {
 }
 
 /// Those of one kind are one problem.
-fn problems<'a>(known: impl Iterator<Item = &'a OpenProblem>, places: &BTreeMap<String, Installation>) -> Vec<Problem> {
+fn problems<'a>(known: impl Iterator<Item = &'a OpenProblem>, view: View<'_>) -> Vec<Problem> {
     let mut of_kind: BTreeMap<&str, (&Kind, Vec<&OpenProblem>)> = BTreeMap::new();
     known.for_each(|known| of_kind.entry(known.kind.id).or_insert((known.kind, Vec::new())).1.push(known));
     let mut problems: Vec<Problem> = kinds::ALL
         .iter()
         .filter_map(|kind| of_kind.remove(kind.id))
-        .map(|(kind, of)| problem(kind, &of, places))
+        .map(|(kind, of)| problem(kind, &of, view))
         .collect();
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     problems
 }
 
-fn problem(kind: &Kind, of: &[&OpenProblem], places: &BTreeMap<String, Installation>) -> Problem {
+fn problem(kind: &Kind, of: &[&OpenProblem], view: View<'_>) -> Problem {
     let concerns: Vec<Concerned> =
         of.iter().map(|known| known.concerned.clone()).take(Problem::CONCERNED_SAID).collect();
     let first = concerns.first().map_or("", |first| &first.name);
     let helps = of.first().map_or(kind.helps, |known| known.helps.as_ref());
     // What concerns no node is looked at where this agent is.
-    let helps = places.get(first).or_else(|| places.get("")).map_or_else(|| helps.to_owned(), |place| place.fit(helps));
+    let facts = NodeId::new(first).ok().and_then(|node| view.fleet.get(&node)?.peer.facts.as_ref());
+    let helps = fit(helps, facts.unwrap_or(&view.settings.facts));
     Problem {
         problem: kind.id.to_owned(),
         severity: kind.severity,
@@ -210,22 +161,12 @@ fn problem(kind: &Kind, of: &[&OpenProblem], places: &BTreeMap<String, Installat
     }
 }
 
-/// What a node's units and its configuration are called.
-#[derive(Debug, Default)]
-struct Installation {
-    unit: String,
-    config: String,
-}
-
-impl Installation {
-    /// The same command for the second node of a machine, whose units and files have names of their own, and for a configuration that is
-    /// somewhere else.
-    fn fit(&self, helps: &str) -> String {
-        let unit = &self.unit;
-        if unit.is_empty() {
-            return self.with_config(helps, "/etc/mtxfleet/agent.toml");
-        }
-        let mut helps = helps.replace("/etc/mtxfleet/", &format!("/etc/mtxfleet/{unit}/"));
+/// The same command for the second node of a machine, whose units and files have names of their own, and for a configuration that is
+/// somewhere else.
+fn fit(helps: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> String {
+    let folder = if unit.is_empty() { "/etc/mtxfleet/".to_owned() } else { format!("/etc/mtxfleet/{unit}/") };
+    let mut helps = helps.replace("/etc/mtxfleet/", &folder);
+    if !unit.is_empty() {
         for verb in ["restart", "status", "--unit"] {
             for program in ["mediamtx", "mtxfleet"] {
                 let command = format!("{verb} {program}");
@@ -234,12 +175,8 @@ impl Installation {
                 helps = helps.replace(&format!("{command}@{unit}-"), &format!("{command}-"));
             }
         }
-        self.with_config(&helps, &format!("/etc/mtxfleet/{unit}/agent.toml"))
     }
-
-    fn with_config(&self, helps: &str, usual: &str) -> String {
-        helps.replace(usual, if self.config.is_empty() { usual } else { &self.config })
-    }
+    if config.is_empty() { helps } else { helps.replace(&format!("{folder}agent.toml"), config) }
 }
 
 fn all_well(view: View<'_>) -> String {

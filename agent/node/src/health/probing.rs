@@ -11,7 +11,7 @@ use mtxfleet_wire::{Finding, Liveness, Mono, NodeState, Role, ServerHealth, Stre
 
 use crate::View;
 use crate::verdict::kinds::OTHER_KEY;
-use crate::verdict::own::has_met;
+use crate::verdict::own::host;
 
 /// MediaMTX gives a source so long to be ready (`sourceOnDemandStartTimeout`).
 const READY_WITHIN: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ pub struct Probing {
     /// Since this agent started.
     heard_anybody: bool,
     /// It has known a node of another machine.
-    has_met: bool,
+    pub has_met: bool,
     /// So many others speak to this node, and it cannot open what they say.
     other_keys: usize,
     /// At most so many did: those forget a node that they hear nothing of.
@@ -89,7 +89,8 @@ impl Probing {
     pub fn look(&mut self, view: View<'_>) {
         let now = view.now.mono;
         self.hear(now, view.fleet);
-        self.has_met = has_met(view, self.has_met);
+        let mut facts = view.fleet.others().filter_map(|member| member.peer.facts.as_ref());
+        self.has_met = self.has_met || facts.any(|facts| host(&facts.gossip) != host(&view.settings.facts.gossip));
         let is_unseen = matches!(view.server.health, ServerHealth::Odd(_));
         if view.server.flows() || is_unseen || view.state != NodeState::Active {
             (self.sent, self.streams) = Default::default();

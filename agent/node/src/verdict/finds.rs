@@ -6,26 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use mtxfleet_leader::Member;
 use mtxfleet_leader::health::cut_off;
 use mtxfleet_wire::{
-    CamerasReport, Concerned, Control, Ill, Liveness, LoadReport, Named, NodeId, NodeState, Role, ServerHealth,
-    StreamName,
+    CamerasReport, Concerned, Ill, Liveness, LoadReport, Named, NodeId, NodeState, Role, ServerHealth,
 };
 
 use super::kinds::{self, Kind};
+use super::stands;
 use crate::View;
+use crate::publishing::Told;
 
 /// Agents and the people who read logs live with clocks that are nearer to each other than this.
 const CLOCKS_APART_MS: i64 = 10_000;
-
-/// What the fleet and this node's other parts say.
-#[derive(Debug, Clone)]
-pub struct Evidence<'a> {
-    pub view: View<'a>,
-    /// Cameras that published, and that nobody has.
-    pub missed: Vec<StreamName>,
-    /// Roles that somebody ought to orchestrate, and nobody does.
-    pub not_led: Vec<Role>,
-    pub paused: Vec<&'a Control>,
-}
 
 /// By kind and by whom it concerns: with the command that helps.
 pub type Found = BTreeMap<(&'static str, String), (&'static Kind, Concerned, Cow<'static, str>)>;
@@ -44,9 +34,8 @@ impl Finds {
     }
 }
 
-pub fn all(seen: &Evidence<'_>) -> Found {
+pub fn all(view: View<'_>, of: Told<'_>) -> Found {
     let mut finds = Finds(Found::new());
-    let view = seen.view;
     for member in view.fleet.everyone() {
         match (member.liveness, &member.peer.load) {
             (Liveness::Alive, Some(load)) => of_load(member, load, &mut finds),
@@ -60,19 +49,15 @@ pub fn all(seen: &Evidence<'_>) -> Found {
             of_cameras(member, cameras, &mut finds);
         }
     }
-    roles(seen, &mut finds);
+    roles(view, of, &mut finds);
     unreachable(view, &mut finds);
     balancers(view, &mut finds);
     clocks(view, &mut finds);
     inventories(view, &mut finds);
-    // Of one that is pulled the inventory knows more.
-    let is_pulled = |stream: &StreamName, finds: &Finds| {
-        [&kinds::CAMERA_SILENT, &kinds::CAMERA_REFUSED]
-            .iter()
-            .any(|kind| finds.0.contains_key(&(kind.id, stream.to_string())))
-    };
-    for stream in &seen.missed {
-        if !is_pulled(stream, &finds) {
+    // Cameras that published, and that nobody has. Of one that is pulled the inventory knows more.
+    for stream in of.health.availability.missed() {
+        let is_told = |kind: &Kind| finds.0.contains_key(&(kind.id, stream.to_string()));
+        if !is_told(&kinds::CAMERA_SILENT) && !is_told(&kinds::CAMERA_REFUSED) {
             finds.add(&kinds::CAMERA_GONE, stream, "");
         }
     }
@@ -138,10 +123,9 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
     }
 }
 
-fn roles(seen: &Evidence<'_>, finds: &mut Finds) {
-    let fleet = seen.view.fleet;
+fn roles(view: View<'_>, of: Told<'_>, finds: &mut Finds) {
     for role in [Role::Ingestion, Role::Distribution] {
-        let members = || fleet.everyone().filter(move |member| member.is_of(role));
+        let members = || view.fleet.everyone().filter(move |member| member.is_of(role));
         // Of a fleet that has no such nodes nobody expects them.
         if members().next().is_some() && !members().any(|member| member.serves(role)) {
             let is_drained = |member: &&Member| {
@@ -157,11 +141,13 @@ fn roles(seen: &Evidence<'_>, finds: &mut Finds) {
                 }
             }
         }
-    }
-    seen.not_led.iter().for_each(|role| finds.add(&kinds::NOBODY_LEADS, role, ""));
-    for control in &seen.paused {
-        let why = if control.why.is_empty() { String::new() } else { format!(": {}", control.why) };
-        finds.add(&kinds::ROLE_PAUSED, control.role, format!("paused through {}{why}", control.by));
+        if members().any(|member| member.serves(role) && stands(view, member)) && !of.sizing.is_led(view, role) {
+            finds.add(&kinds::NOBODY_LEADS, role, "");
+        }
+        if let Some(control) = of.sizing.controls.paused(role) {
+            let why = if control.why.is_empty() { String::new() } else { format!(": {}", control.why) };
+            finds.add(&kinds::ROLE_PAUSED, role, format!("paused through {}{why}", control.by));
+        }
     }
 }
 

@@ -11,10 +11,11 @@ use mtxfleet_wire::{
     WorkerId,
 };
 
-use super::kinds;
+use super::{Verdict, kinds, names};
 use crate::View;
 use crate::cameras::UNREACHABLE_AFTER;
 use crate::memory::since_when;
+use crate::publishing::Told;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::Open;
 
@@ -41,49 +42,61 @@ pub struct Expected {
     pub two_keys: bool,
 }
 
-/// `diagnostics`: what the edges found. `cameras_publish`: not all are pulled. `is_last`: nobody else is left.
-pub fn findings(
-    view: View<'_>,
-    diagnostics: &[Finding],
-    balancers: &Balancers,
-    drain: Option<&DrainView>,
-    cameras_publish: bool,
-    is_last: bool,
-) -> Vec<Finding> {
-    let me = &view.settings.id;
-    let knows_nobody = view.fleet.others().next().is_none();
-    let hears_nobody = if knows_nobody { view.settings.expected.others && !is_last } else { view.is_cut_off() };
-    let mut found: Vec<Finding> = hears_nobody.then(|| kinds::HEARS_NOBODY.found(me, "")).into_iter().collect();
-    // Of two findings of one kind the first is told.
-    let silent = balancers.missing(view);
-    found.extend(
-        (!silent.is_empty())
-            .then(|| kinds::BALANCER_SILENT.found(me, format!("nothing comes from {}", silent.join(", ")))),
-    );
-    found.extend(diagnostics.iter().cloned());
-    let is_there = |name: &str| {
-        let mut streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
-        streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
-    };
-    found.extend(view.server.refused.findings(me, is_there));
-    found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
-    found.extend(
-        drain
-            .into_iter()
-            .flat_map(|drain| deaf(drain, view))
-            .map(|worker| kinds::WORKER_DEAF.found(worker, format!("it reads at {me}"))),
-    );
-    // What is worse is not left out for what is many.
-    found.sort_by_key(|finding| std::cmp::Reverse(kinds::Kind::of(&finding.problem).map(|kind| kind.severity)));
-    found.truncate(Finding::SAID);
-    for Finding { concerned, .. } in &mut found {
-        concerned.why.truncate(concerned.why.floor_char_boundary(WHY_BYTES));
+impl Verdict {
+    /// For the next load report. `archive_fails`: why the archive takes nothing.
+    pub(crate) fn find_own(
+        &mut self,
+        view: View<'_>,
+        of: Told<'_>,
+        balancers: &Balancers,
+        archive_fails: Option<&str>,
+    ) {
+        let (me, now) = (&view.settings.id, view.now.mono);
+        self.is_last = is_last(view, self.is_last);
+        self.silent_paths = silent_paths(view, &self.silent_paths, |stream| of.cameras.manages(stream));
+        let knows_nobody = view.fleet.others().next().is_none();
+        let hears_nobody =
+            if knows_nobody { view.settings.expected.others && !self.is_last } else { view.is_cut_off() };
+        let mut found = Vec::from_iter(hears_nobody.then(|| kinds::HEARS_NOBODY.found(me, "")));
+        // Of two findings of one kind the first is told.
+        let silent = balancers.missing(view);
+        if !silent.is_empty() {
+            found.push(kinds::BALANCER_SILENT.found(me, format!("nothing comes from {}", silent.join(", "))));
+        }
+        found.extend(names::astray(view, &self.names));
+        found.extend(names::hiding_clients(view, &self.names));
+        found.extend(self.diagnostics.iter().cloned());
+        found.extend(names::unasked(view, &self.names));
+        // Where it knows nobody at all, that is told.
+        let is_apart = view.settings.expected.elsewhere && !of.health.probing.has_met && !knows_nobody;
+        found.extend(is_apart.then(|| kinds::SEEDS_SILENT.found(me, "")));
+        found.extend(archive_fails.map(|why| kinds::ARCHIVE_FAILS.found(me, why)));
+        found.extend(disk(view, &of.health.report));
+        found
+            .extend(of.sizing.cloud.iter().filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))));
+        found.extend(told_of_paths(view, &self.silent_paths));
+        let is_there = |name: &str| {
+            let mut streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
+            streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
+        };
+        found.extend(view.server.refused.findings(me, is_there));
+        let cameras_publish = of.health.availability.knows_publishers();
+        found.extend(other_file(view, cameras_publish).map(|why| kinds::OTHER_FILE.found(me, why)));
+        let drain = of.drain.view(now);
+        let deaf = drain.iter().flat_map(|drain| deaf(drain, view));
+        found.extend(deaf.map(|worker| kinds::WORKER_DEAF.found(worker, format!("it reads at {me}"))));
+        // What is worse is not left out for what is many.
+        found.sort_by_key(|finding| std::cmp::Reverse(kinds::Kind::of(&finding.problem).map(|kind| kind.severity)));
+        found.truncate(Finding::SAID);
+        for Finding { concerned, .. } in &mut found {
+            concerned.why.truncate(concerned.why.floor_char_boundary(WHY_BYTES));
+        }
+        self.own = found;
     }
-    found
 }
 
 /// Which disk is full, and what it lacks: the others know only that one is.
-pub fn disk(view: View<'_>, health: &HealthReport) -> Option<Finding> {
+fn disk(view: View<'_>, health: &HealthReport) -> Option<Finding> {
     let is_told = view.state != NodeState::Offline && health.ills.contains(&Ill::Disk);
     let why = view.full_disk().filter(|_| is_told)?;
     let asks = if health.hopeless { "; it asks to be replaced" } else { "" };
@@ -91,7 +104,7 @@ pub fn disk(view: View<'_>, health: &HealthReport) -> Option<Finding> {
 }
 
 /// What the cloud does not do for the role that this node orchestrates.
-pub fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<Finding> {
+fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<Finding> {
     let is_of_cloud = |note: &Note| {
         matches!(
             note,
@@ -104,7 +117,7 @@ pub fn refused_by_cloud(role: Role, notes: Vec<Note>) -> Option<Finding> {
 
 /// Cameras that MediaMTX pulls by its own file and that nobody delivers, and since when. Of those that the fleet `manages` the
 /// inventory's own part tells.
-pub fn silent_paths(
+fn silent_paths(
     view: View<'_>,
     before: &BTreeMap<StreamName, Mono>,
     manages: impl Fn(&StreamName) -> bool,
@@ -123,7 +136,7 @@ pub fn silent_paths(
 }
 
 /// Not all of very many: what else is wrong has to be told, too.
-pub fn told_of_paths(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> impl Iterator<Item = Finding> {
+fn told_of_paths(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> impl Iterator<Item = Finding> {
     let lasts = silent.iter().filter(move |(_, since)| view.now.mono.since(**since) >= UNREACHABLE_AFTER);
     let unit = match view.settings.facts.unit.as_str() {
         "" => "mediamtx".to_owned(),
@@ -133,7 +146,7 @@ pub fn told_of_paths(view: View<'_>, silent: &BTreeMap<StreamName, Mono>) -> imp
     lasts.take(Finding::SAID / 2).map(move |(stream, _)| kinds::CAMERA_SILENT.found(stream, why.as_str()))
 }
 
-/// What shows that a MediaMTX that is up runs with another file.
+/// What shows that a MediaMTX that is up runs with another file. `cameras_publish`: not all are pulled.
 fn other_file(view: View<'_>, cameras_publish: bool) -> Option<String> {
     if view.server.health != ServerHealth::Up {
         return None;
@@ -175,20 +188,13 @@ fn leads_nowhere(view: View<'_>, cameras_publish: bool) -> Option<String> {
 }
 
 /// Whether all others have left service. Gossip forgets them some time later; `before` is what was so until then.
-pub fn is_last(view: View<'_>, before: bool) -> bool {
+fn is_last(view: View<'_>, before: bool) -> bool {
     let mut others = view.fleet.others().peekable();
     if others.peek().is_none() {
         return before;
     }
     // One that is drained says that it leaves, and is forgotten at once.
     others.all(|member| member.has_left())
-}
-
-/// Whether a node of another machine was ever known.
-pub fn has_met(view: View<'_>, before: bool) -> bool {
-    let own = host(&view.settings.facts.gossip);
-    let mut facts = view.fleet.others().filter_map(|member| member.peer.facts.as_ref());
-    before || facts.any(|facts| host(&facts.gossip) != own)
 }
 
 /// Of `host:port`.

@@ -502,8 +502,8 @@ fn every_problem_has_a_name_of_its_own() {
 
 #[test]
 fn what_helps_is_said_for_the_second_node_of_a_machine_too() {
-    let place = Installation { unit: "distribution".to_owned(), ..Installation::default() };
-    let helps = |kind: &Kind| place.fit(kind.helps);
+    let place = NodeFacts { unit: "distribution".to_owned(), ..NodeFacts::of(Role::Distribution) };
+    let helps = |kind: &Kind| fit(kind.helps, &place);
     assert_eq!(helps(&kinds::MEDIAMTX_AWAY), "on NAME: systemctl restart mediamtx@distribution");
     let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart mediamtx@distribution";
     assert_eq!(helps(&kinds::OTHER_FILE), both);
