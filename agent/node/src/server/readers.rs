@@ -51,35 +51,24 @@ impl Readers {
     pub fn of(sample: &ServerSample, anonymous_rtsp: AnonymousRtsp, bitrate: impl Fn(&str) -> Option<Bitrate>) -> Self {
         let mut readers = Self::default();
         for session in &sample.sessions {
+            let is_rtsp = matches!(session.protocol, Protocol::Rtsp | Protocol::Rtsps);
             match session.state {
-                SessionState::Read => {}
-                SessionState::Publish => {
-                    readers.publishers.push(reader(session));
-                    readers.protocols.insert(session.id.clone(), session.protocol);
-                    continue;
-                }
                 SessionState::Idle => continue,
-            }
-            match kind(session, anonymous_rtsp) {
-                Kind::Member { pulls, moves } => {
-                    let (session, stream) = (session.clone(), session.path.clone());
-                    let (id, protocol) = (session.id, session.protocol);
-                    readers.pulls.extend(pulls.map(|node| MemberPull { session: id, node, stream, protocol, moves }));
+                SessionState::Publish => readers.publishers.push(reader(session)),
+                // Who keeps a stream warm; also over HLS, by a balancer.
+                SessionState::Read if said(session, "warm").is_some() => continue,
+                SessionState::Read if is_rtsp && said(session, "pull").is_some() => {
+                    readers.pulls.extend(pull(session));
                     continue;
                 }
-                Kind::Leg { worker, leg, stream } => readers.legs.push(ObservedLeg {
-                    leg,
-                    worker,
-                    stream,
-                    at: None,
-                    session: session.id.clone(),
-                    bitrate: bitrate(&session.path),
-                }),
-                Kind::AnonymousWorker => readers.anonymous.push(reader(session)),
-                Kind::Viewer => {
-                    readers.players.extend(Player::of(&session.query).map(|player| (session.id.clone(), player)));
-                    readers.viewers.push(reader(session));
-                }
+                SessionState::Read => match leg(session, &bitrate) {
+                    Some(leg) if is_rtsp => readers.legs.push(leg),
+                    _ if is_rtsp && anonymous_rtsp == AnonymousRtsp::Worker => readers.anonymous.push(reader(session)),
+                    _ => {
+                        readers.players.extend(Player::of(&session.query).map(|player| (session.id.clone(), player)));
+                        readers.viewers.push(reader(session));
+                    }
+                },
             }
             readers.protocols.insert(session.id.clone(), session.protocol);
         }
@@ -104,46 +93,22 @@ impl Readers {
     }
 }
 
-enum Kind {
-    /// A distribution node's pull, or who keeps a stream warm.
-    Member {
-        pulls: Option<NodeId>,
-        moves: bool,
-    },
-    Leg {
-        worker: WorkerId,
-        leg: LegId,
-        stream: StreamName,
-    },
-    AnonymousWorker,
-    Viewer,
+/// What the session's query has for this key; of several, the last.
+fn said<'a>(session: &'a SessionSample, key: &str) -> Option<&'a str> {
+    session.query.rsplit('&').find_map(|pair| pair.strip_prefix(key)?.strip_prefix('='))
 }
 
-fn kind(session: &SessionSample, anonymous_rtsp: AnonymousRtsp) -> Kind {
-    // Also over HLS, by a balancer.
-    if session.query.split('&').any(|pair| pair.starts_with("warm=")) {
-        return Kind::Member { pulls: None, moves: false };
-    }
-    if !matches!(session.protocol, Protocol::Rtsp | Protocol::Rtsps) {
-        return Kind::Viewer;
-    }
-    let (mut member, mut worker, mut leg) = (None, None, None);
-    for pair in session.query.split('&') {
-        match pair.split_once('=') {
-            Some(("pull", node)) => member = Some(NodeId::new(node).ok()),
-            Some(("worker", id)) => worker = WorkerId::new(id).ok(),
-            Some(("leg", id)) => leg = LegId::new(id).ok(),
-            _ => {}
-        }
-    }
-    if let Some(pulls) = member {
-        return Kind::Member { pulls, moves: leg.is_some() };
-    }
-    match (worker, leg, StreamName::new(session.path.as_str())) {
-        (Some(worker), Some(leg), Ok(stream)) => Kind::Leg { worker, leg, stream },
-        _ if anonymous_rtsp == AnonymousRtsp::Viewer => Kind::Viewer,
-        _ => Kind::AnonymousWorker,
-    }
+fn pull(session: &SessionSample) -> Option<MemberPull> {
+    let node = NodeId::new(said(session, "pull")?).ok()?;
+    let moves = said(session, "leg").is_some_and(|id| LegId::new(id).is_ok());
+    let (stream, protocol) = (session.path.clone(), session.protocol);
+    Some(MemberPull { session: session.id.clone(), node, stream, protocol, moves })
+}
+
+fn leg(session: &SessionSample, bitrate: impl Fn(&str) -> Option<Bitrate>) -> Option<ObservedLeg> {
+    let (leg, worker) = (LegId::new(said(session, "leg")?).ok()?, WorkerId::new(said(session, "worker")?).ok()?);
+    let stream = StreamName::new(session.path.as_str()).ok()?;
+    Some(ObservedLeg { leg, worker, stream, at: None, session: session.id.clone(), bitrate: bitrate(&session.path) })
 }
 
 fn reader(session: &SessionSample) -> Reader {
