@@ -13,10 +13,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::Member;
-use mtxfleet_leader::OwnReport;
+use mtxfleet_leader::{Member, OwnReport};
 use mtxfleet_wire::{
-    CamerasReport, DrainReport, Liveness, Mono, NodeId, NodeState, Phase, PlanId, Role, StreamName, StreamReport,
+    CamerasReport, DrainReport, Liveness, Mono, NodeState, Phase, PlanId, Role, StreamName, StreamReport,
 };
 
 use super::View;
@@ -200,18 +199,14 @@ impl Publishing {
             return;
         }
         self.said.trusts.clone_from(trusts);
-        let speaks_tls = |node: &NodeId| {
-            let load = view.fleet.get(node).and_then(|member| member.peer.load.as_ref());
-            load.is_some_and(|load| load.rtsp_tls)
-        };
-        let owners = view.fleet.last_owners().into_iter();
-        let is_dead = |node: &NodeId| view.fleet.get(node).is_some_and(|member| member.liveness == Liveness::Dead);
-        let owners = owners.map(|(stream, (node, rtsp))| {
-            let rtsps = view.fleet.get(&node).and_then(|member| member.peer.facts.as_ref()?.tls.rtsps.clone());
+        let owner = |(stream, (node, rtsp))| {
+            let Member { peer, liveness, .. } = view.fleet.get(&node)?;
+            let tls = peer.load.as_ref().is_some_and(|load| load.rtsp_tls);
+            let rtsps = peer.facts.as_ref()?.tls.rtsps.clone();
             let is_trusted = rtsps.as_ref().is_some_and(|rtsps| rtsps.fingerprint == *trusts);
-            (stream, StreamOwner { tls: speaks_tls(&node), rtsps, is_trusted, dead: is_dead(&node), node, rtsp })
-        });
-        let owners = owners.collect();
+            Some((stream, StreamOwner { node, rtsp, tls, rtsps, is_trusted, dead: *liveness == Liveness::Dead }))
+        };
+        let owners = view.fleet.last_owners().into_iter().filter_map(owner).collect();
         if is_news(&mut self.said.owners, &owners) {
             out.push(Effect::Owners(owners));
         }

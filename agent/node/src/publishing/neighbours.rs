@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mtxfleet_leader::Member;
 use mtxfleet_leader::fleet_view::Change;
+use mtxfleet_leader::{Member, Peer};
 use mtxfleet_wire::{
     Candidate, DrainId, DrainNotice, DrainReport, EventKind, LegId, LegNotice, Liveness, MoveOrder, MoveReason, NodeId,
     NodeState, Role, StreamName, StreamReport,
@@ -60,19 +60,17 @@ impl Passed {
 impl Neighbours {
     /// To those who listen to this agent.
     pub fn pass_on_all(&mut self, view: View<'_>, out: &mut Outbox) {
+        self.pass_on_cancellations(view, out);
         self.pass_on_drains(view, out);
         self.pass_on_camera_moves(view, out);
     }
 
     fn pass_on_drains(&mut self, view: View<'_>, out: &mut Outbox) {
-        let report = |member: &Member| Some((member.peer.node.clone(), member.peer.drain.clone()?));
-        let reports: Vec<(NodeId, DrainReport)> = view.fleet.others().filter_map(report).collect();
-        self.pass_on_cancellations(view, &reports, out);
-        for (node, report) in reports {
-            let legs = legs_of(view, &node, &report);
-            let mut passed = Passed::of(&report, self.drains.remove(&node));
-            passed.pass_on(&report, legs, &node, out);
-            self.drains.insert(node, passed);
+        for Peer { node, drain, .. } in view.fleet.others().map(|member| &member.peer) {
+            let Some(report) = drain else { continue };
+            let mut passed = Passed::of(report, self.drains.remove(node));
+            passed.pass_on(report, legs_of(view, node, report), node, out);
+            self.drains.insert(node.clone(), passed);
         }
     }
 
@@ -80,20 +78,19 @@ impl Neighbours {
     /// told any more.
     fn pass_on_camera_moves(&mut self, view: View<'_>, out: &mut Outbox) {
         let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
-        let report = |member: &Member| Some((member.peer.node.clone(), member.peer.moves.clone()?));
-        let reports: Vec<(NodeId, DrainReport)> = alive.filter_map(report).collect();
         let mut before = std::mem::take(&mut self.camera_moves);
-        for (node, report) in reports {
-            let known = before.remove(&node);
+        for Peer { node, moves, .. } in alive.map(|member| &member.peer) {
+            let Some(report) = moves else { continue };
+            let known = before.remove(node);
             if let Some(other) = known.as_ref().filter(|known| known.drain != report.id) {
                 out.echo(node.clone(), EventKind::CamerasHandedOver { hand_over: other.drain.clone(), record: None });
             }
-            let mut legs = legs_of(view, &node, &report);
+            let mut legs = legs_of(view, node, report);
             // It has other cameras, which stay.
             legs.retain(|leg| report.streams.contains_key(&leg.stream));
-            let mut passed = Passed::of(&report, known);
-            passed.pass_on(&report, legs, &node, out);
-            self.camera_moves.insert(node, passed);
+            let mut passed = Passed::of(report, known);
+            passed.pass_on(report, legs, node, out);
+            self.camera_moves.insert(node.clone(), passed);
         }
         for (node, passed) in before {
             out.echo(node.clone(), EventKind::CamerasHandedOver { hand_over: passed.drain, record: None });
@@ -102,21 +99,16 @@ impl Neighbours {
 
     /// A drain whose report went and whose node is in service was cancelled, or its node was brought back: workers may go there
     /// again. The two are two gossip keys, so the report may go a moment before the node says that it is back.
-    fn pass_on_cancellations(&mut self, view: View<'_>, reports: &[(NodeId, DrainReport)], out: &mut Outbox) {
-        let over = |node: &NodeId| !reports.iter().any(|(draining, _)| draining == node);
-        let over: Vec<NodeId> = self.drains.keys().filter(|node| over(node)).cloned().collect();
-        for node in over {
-            let load = view.fleet.get(&node).and_then(|member| member.peer.load.as_ref());
-            let state = load.map(|load| load.state);
-            if matches!(state, Some(NodeState::Draining | NodeState::Offline)) {
-                continue;
-            }
-            let Some(passed) = self.drains.remove(&node) else { continue };
-            if state == Some(NodeState::Active) {
+    fn pass_on_cancellations(&mut self, view: View<'_>, out: &mut Outbox) {
+        self.drains.retain(|node, passed| {
+            let Some(Member { peer, .. }) = view.fleet.get(node) else { return false };
+            let state = peer.load.as_ref().map(|load| load.state);
+            if peer.drain.is_none() && state == Some(NodeState::Active) {
                 let why = "the node is in service".to_owned();
-                out.echo(node, EventKind::DrainCancelled { drain: passed.drain, why });
+                out.echo(node.clone(), EventKind::DrainCancelled { drain: passed.drain.clone(), why });
             }
-        }
+            peer.drain.is_some() || matches!(state, Some(NodeState::Draining | NodeState::Offline))
+        });
     }
 }
 
