@@ -37,7 +37,7 @@ use super::View;
 use super::drain::OwnDrain;
 use super::effect::{Effect, PullOrders};
 use super::event::PullsReport;
-use super::memory::{is_due, since_when};
+use super::memory::{is_due, is_news, since_when};
 use super::outbox::Outbox;
 use crate::inventory::{Camera, Inventory};
 use asking::Asking;
@@ -111,18 +111,6 @@ pub struct Cameras {
     has_news: bool,
 }
 
-/// Why a camera that another node is to have is still pulled here.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Holding {
-    /// There is no inventory, or nobody takes cameras: nobody is to have it.
-    NobodyIsToHaveIt,
-    NobodyElseDelivers,
-    /// Readers are on their way to it.
-    OwnerIsNew,
-    /// Its workers are led over first.
-    ReadersHere,
-}
-
 impl Cameras {
     /// Whether another node than `me` is to have it, and delivers it: then it is not claimed here, also where it is back with an
     /// old file of MediaMTX.
@@ -149,9 +137,7 @@ impl Cameras {
 
     /// Whether this camera's path is ours to add and delete.
     pub(super) fn manages(&self, stream: &StreamName) -> bool {
-        let ordered = |orders: &PullOrders| {
-            orders.asked.contains(stream) || orders.pull.iter().any(|camera| camera.name == *stream)
-        };
+        let ordered = |orders: &PullOrders| orders.tried().any(|tried| tried == stream);
         self.paths.as_ref().is_some_and(|paths| paths.ours.contains(stream))
             || self.orders.as_ref().is_some_and(ordered)
     }
@@ -163,19 +149,13 @@ impl Cameras {
         let paths = self.paths.as_deref().unwrap_or(&none);
         let unreachable: Named = self.unreachable.keys().collect();
         let (old_logins, refused_logins) = self.told_of_logins();
+        let pulled = |orders: &PullOrders| orders.pull.len() + orders.keep.len() + orders.asked.len();
+        let why = |stream: &StreamName| Some((stream.clone(), (*self.unreachable.get(stream)?)?));
         CamerasReport {
             inventory: self.inventory.as_ref().map(|inventory| inventory.hash.clone()),
             listed: self.inventory.as_ref().map_or(0, |inventory| inventory.cameras.len() as u32),
-            pulled: self
-                .orders
-                .as_ref()
-                .map_or(paths.ours.len(), |orders| orders.pull.len() + orders.keep.len() + orders.asked.len())
-                as u32,
-            why: unreachable
-                .first
-                .iter()
-                .filter_map(|stream| Some((stream.clone(), (*self.unreachable.get(stream)?)?)))
-                .collect(),
+            pulled: self.orders.as_ref().map_or(paths.ours.len(), pulled) as u32,
+            why: unreachable.first.iter().filter_map(why).collect(),
             unreachable,
             in_the_way: paths.in_the_way.iter().collect(),
             refused: paths.refused.keys().collect(),
@@ -185,9 +165,7 @@ impl Cameras {
             problem: self.problem.clone(),
         }
     }
-}
 
-impl Cameras {
     /// The server, the others or the time are not as they were.
     pub(super) const fn look_again(&mut self) {
         self.has_news = true;
@@ -205,34 +183,28 @@ impl Cameras {
 
     pub(super) fn inventory_came(&mut self, news: InventoryNews, out: &mut Outbox) {
         self.look_again();
-        let kind = match news {
+        match news {
             InventoryNews::Taken(inventory) => {
                 let problems = &inventory.problems;
                 let left_out = || format!("{} error(s), the first: {}", problems.errors().len(), problems.first());
                 self.problem = (!problems.is_empty()).then(left_out);
-                let known = self.inventory.as_ref().map(|known| &known.hash);
-                let kind = EventKind::InventoryTaken {
-                    hash: inventory.hash.clone(),
-                    cameras: inventory.cameras.len() as u32,
-                    wrong: inventory.wrong.iter().collect(),
-                };
-                let is_new = known != Some(&inventory.hash);
+                if self.inventory.as_ref().is_none_or(|known| known.hash != inventory.hash) {
+                    let (hash, cameras) = (inventory.hash.clone(), inventory.cameras.len() as u32);
+                    out.announce(EventKind::InventoryTaken { hash, cameras, wrong: inventory.wrong.iter().collect() });
+                }
                 self.inventory.iter().for_each(|before| self.logins.inventory_changes(before, &inventory));
                 self.inventory = Some(inventory);
-                is_new.then_some(kind)
             }
             InventoryNews::Refused { problems, first } => {
                 self.problem = Some(format!("it is not in force: {problems} error(s), the first: {first}"));
-                Some(EventKind::InventoryRefused { problems, first })
+                out.announce(EventKind::InventoryRefused { problems, first });
             }
             InventoryNews::Unavailable(why) => {
-                let problem = Some(format!("it is not in force: {why}"));
-                let is_new = self.problem != problem;
-                self.problem = problem;
-                is_new.then_some(EventKind::InventoryRefused { problems: 0, first: why })
+                if is_news(&mut self.problem, &format!("it is not in force: {why}")) {
+                    out.announce(EventKind::InventoryRefused { problems: 0, first: why });
+                }
             }
-        };
-        kind.into_iter().for_each(|kind| out.announce(kind));
+        }
     }
 
     pub(super) fn paths_compared(&mut self, paths: PullsReport) {
@@ -305,7 +277,7 @@ impl Cameras {
             _ if self.takes_in(view, stream) => true,
             _ if !single_connection && self.takes_from_crashed(view, stream) => true,
             _ if !paths.ours.contains(stream) || let_go.contains(stream) => false,
-            _ => self.may_release(view, settings, drain, stream, single_connection).is_err(),
+            _ => !self.may_release(view, settings, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
         // It may have a good entry on another node, which then takes it over like any other.
@@ -327,8 +299,9 @@ impl Cameras {
         drain: &OwnDrain,
         stream: &StreamName,
         single_connection: bool,
-    ) -> Result<(), Holding> {
-        let target = self.placed.get(stream).ok_or(Holding::NobodyIsToHaveIt)?;
+    ) -> bool {
+        // There is no inventory, or nobody takes cameras: nobody is to have it.
+        let Some(target) = self.placed.get(stream) else { return false };
         // MediaMTX here would try its login for ever.
         let refuses = |member: &Member| {
             let why = member.peer.cameras.as_ref().and_then(|cameras| cameras.why.get(stream));
@@ -339,14 +312,10 @@ impl Cameras {
         let may_go = drain.drain.as_ref().is_none_or(|drain| drain.phase() >= Phase::WorkerMigration);
         let goes_first =
             |member: &Member| may_go && (single_connection || refuses(member)) && self.would_pull(member, stream);
-        if view.fleet.get(target).is_some_and(goes_first) {
-            return Ok(());
-        }
-        let since = self.elsewhere.get(stream).ok_or(Holding::NobodyElseDelivers)?;
-        if view.now.mono.since(*since) < settings.let_go_after {
-            return Err(Holding::OwnerIsNew);
-        }
-        if self.may_let_go(view, drain, stream) { Ok(()) } else { Err(Holding::ReadersHere) }
+        // While its next owner is new, readers are on their way there.
+        let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.let_go_after;
+        view.fleet.get(target).is_some_and(goes_first)
+            || self.elsewhere.get(stream).is_some_and(has_delivered) && self.may_let_go(view, drain, stream)
     }
 
     /// Whether nobody who can be told reads it here any more.
@@ -372,23 +341,18 @@ impl Cameras {
     /// What is pulled here and was not before, by who had it.
     fn say_taken(&self, view: View<'_>, orders: &PullOrders, paths: &PullsReport, out: &mut Outbox) {
         let before: BTreeSet<StreamName> = match &self.orders {
-            Some(orders) => {
-                let names = orders.pull.iter().map(|camera| &camera.name);
-                names.chain(&orders.keep).chain(&orders.asked).cloned().collect()
-            }
+            Some(orders) => orders.tried().chain(&orders.keep).cloned().collect(),
             None => paths.ours.clone(),
         };
         let mut taken: BTreeMap<Option<NodeId>, Vec<StreamName>> = BTreeMap::new();
-        let all = orders.pull.iter().map(|camera| &camera.name).chain(&orders.asked);
-        for stream in all.filter(|stream| !before.contains(*stream)) {
+        for stream in orders.tried().filter(|stream| !before.contains(*stream)) {
             let had_it = |member: &&Member| member.peer.streams.iter().any(|s| s.owned && s.name == *stream);
             let from = view.fleet.others().find(had_it).map(|member| member.peer.node.clone());
             taken.entry(from).or_default().push(stream.clone());
         }
         for (from, streams) in taken {
             for streams in streams.chunks(NAMED_IN_AN_EVENT) {
-                let kind = EventKind::CamerasTaken { streams: streams.to_vec(), from: from.clone() };
-                out.announce(kind);
+                out.announce(EventKind::CamerasTaken { streams: streams.to_vec(), from: from.clone() });
             }
         }
     }
@@ -420,10 +384,10 @@ impl Cameras {
             is_over.then(|| (stream.clone(), why))
         };
         let unreachable: BTreeMap<StreamName, Option<CameraFault>> = self.silent.iter().filter_map(over).collect();
-        let is_news = |(stream, why): &(&StreamName, &Option<CameraFault>)| {
+        let is_unsaid = |(stream, why): &(&StreamName, &Option<CameraFault>)| {
             self.unreachable.get(*stream).is_none_or(|said| why.is_some() && said != *why)
         };
-        let came: Vec<(&StreamName, &Option<CameraFault>)> = unreachable.iter().filter(is_news).collect();
+        let came: Vec<(&StreamName, &Option<CameraFault>)> = unreachable.iter().filter(is_unsaid).collect();
         for streams in came.chunks(NAMED_IN_AN_EVENT) {
             let why = streams.iter().filter_map(|(stream, why)| Some(((*stream).clone(), (**why)?)));
             let names = streams.iter().map(|(stream, _)| (*stream).clone());
@@ -433,8 +397,7 @@ impl Cameras {
         let went: Vec<StreamName> = self.unreachable.keys().filter(is_back).cloned().collect();
         self.unreachable = unreachable;
         for streams in went.chunks(NAMED_IN_AN_EVENT) {
-            let kind = EventKind::CamerasReachable { streams: streams.to_vec() };
-            out.announce(kind);
+            out.announce(EventKind::CamerasReachable { streams: streams.to_vec() });
         }
     }
 }

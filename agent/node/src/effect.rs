@@ -170,6 +170,13 @@ pub struct PullOrders {
     pub asked: BTreeSet<StreamName>,
 }
 
+impl PullOrders {
+    /// Cameras that MediaMTX tries, or the agent in its place.
+    pub(crate) fn tried(&self) -> impl Iterator<Item = &StreamName> {
+        self.pull.iter().map(|camera| &camera.name).chain(&self.asked)
+    }
+}
+
 /// RTSP servers to look at.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckList {

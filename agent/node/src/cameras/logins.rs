@@ -58,6 +58,11 @@ impl Logins {
         self.proven.get(&listed.name).filter(holds).unwrap_or(listed)
     }
 
+    /// Whether `other` is to be pulled with the same login as `camera`.
+    fn are_alike(&self, inventory: &Inventory, camera: &Camera, other: &StreamName) -> bool {
+        inventory.cameras.get(other).is_some_and(|other| self.in_force(other).logs_in_like(camera))
+    }
+
     /// `pulled` are the cameras that MediaMTX has here, and whether they deliver.
     fn look<'a>(&mut self, inventory: &Inventory, pulled: impl Iterator<Item = (&'a Arc<Camera>, bool)>) {
         self.delivered.clear();
@@ -181,10 +186,8 @@ impl Cameras {
         let others: Vec<(&Arc<Camera>, Mono)> = inventory.cameras.values().filter(is_meant).filter_map(other).collect();
         let silent: Vec<_> = others.into_iter().filter(|(listed, _)| self.asking.forget(&listed.name)).collect();
         for (listed, from) in &silent {
-            let (logins, camera) = (&self.logins, self.logins.in_force(listed));
-            let like = |other: &StreamName| {
-                inventory.cameras.get(other).is_some_and(|other| logins.in_force(other).logs_in_like(camera))
-            };
+            let camera = self.logins.in_force(listed);
+            let like = |other: &StreamName| self.logins.are_alike(inventory, camera, other);
             self.asking.begin(*from, u32::from(*from > now), &listed.name, &camera.hash, like);
         }
         silent.into_iter().map(|(listed, _)| &listed.name).collect()
@@ -215,8 +218,7 @@ impl Cameras {
         let asked = orders.asked.iter().filter_map(|stream| Some((inventory.cameras.get(stream)?, false)));
         self.logins.look(inventory, pulled.chain(asked));
         let logins = &self.logins;
-        let ordered = orders.pull.iter().map(|camera| &camera.name).chain(&orders.asked);
-        let seen = ordered.filter_map(|stream| inventory.cameras.get(stream)).map(|listed| {
+        let seen = orders.tried().filter_map(|stream| inventory.cameras.get(stream)).map(|listed| {
             let (stream, hash) = (&listed.name, logins.in_force(listed).hash.as_str());
             let stays = self.is_placed_at(stream, &view.settings.id) || self.takes_in(view, stream);
             CameraState { stream, hash, available: is_available(stream), stays }
@@ -235,9 +237,7 @@ impl Cameras {
     /// Takes cameras out of the orders whose login this agent tries first. What delivers stays as it is.
     pub(super) fn ask_first(&mut self, view: View<'_>, orders: &mut PullOrders, paths: &PullsReport) {
         let Some(inventory) = self.inventory.clone() else { return };
-        let like = |camera: &Camera, other: &StreamName| {
-            inventory.cameras.get(other).is_some_and(|other| self.logins.in_force(other).logs_in_like(camera))
-        };
+        let like = |camera: &Camera, other: &StreamName| self.logins.are_alike(&inventory, camera, other);
         let is_alone = |camera: &Camera| {
             !inventory.cameras.values().any(|other| other.name != camera.name && other.logs_in_like(camera))
         };

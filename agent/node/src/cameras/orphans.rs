@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{CamerasReport, Liveness, NodeId, StreamName, rendezvous_score};
+use mtxfleet_wire::{Liveness, NodeId, StreamName, rendezvous_score};
 
 use super::Cameras;
 use crate::View;
@@ -55,9 +55,5 @@ impl Cameras {
 
 /// It pulls this camera, which does not answer. Where it cannot name all of those, it may be any.
 fn tries_in_vain(member: &Member, stream: &StreamName) -> bool {
-    let names = |report: &CamerasReport| {
-        let unreachable = &report.unreachable;
-        unreachable.first.contains(stream) || unreachable.count as usize > unreachable.first.len()
-    };
-    member.peer.cameras.as_ref().is_some_and(names)
+    member.peer.cameras.as_ref().is_some_and(|report| report.unreachable.may_hold(stream))
 }

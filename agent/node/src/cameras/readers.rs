@@ -54,7 +54,7 @@ impl Cameras {
 /// Legs at the nodes that pull a camera from here. A node that reads it from elsewhere is no concern of this one, nor is
 /// one that relays: who reads there notices nothing.
 fn legs_through(view: View<'_>, cameras: &[ObservedCamera]) -> Vec<ObservedLeg> {
-    pulled(view, cameras).into_iter().flat_map(|(node, report)| legs_of(node)(report)).collect()
+    pulled(view, cameras).into_iter().flat_map(|(node, report)| legs_of(node, report)).collect()
 }
 
 /// Who else reads there: nobody can lead them over.
@@ -80,21 +80,19 @@ fn legs_at_owners(view: View<'_>, streams: &BTreeSet<StreamName>) -> Vec<Observe
     let mut legs = Vec::new();
     for member in view.fleet.others().filter(|member| member.is_of(Role::Ingestion)) {
         let theirs = member.peer.streams.iter().filter(|report| streams.contains(&report.name));
-        legs.extend(theirs.flat_map(legs_of(&member.peer.node)));
+        legs.extend(theirs.flat_map(|report| legs_of(&member.peer.node, report)));
     }
     legs
 }
 
-fn legs_of(node: &NodeId) -> impl Fn(&StreamReport) -> Vec<ObservedLeg> {
-    move |report| {
-        let leg = |leg: &mtxfleet_wire::Leg| ObservedLeg {
-            leg: leg.leg.clone(),
-            worker: leg.worker.clone(),
-            stream: report.name.clone(),
-            at: Some(node.clone()),
-            session: String::new(),
-            bitrate: report.bitrate,
-        };
-        report.legs.iter().map(leg).collect()
-    }
+fn legs_of(node: &NodeId, report: &StreamReport) -> Vec<ObservedLeg> {
+    let leg = |leg: &mtxfleet_wire::Leg| ObservedLeg {
+        leg: leg.leg.clone(),
+        worker: leg.worker.clone(),
+        stream: report.name.clone(),
+        at: Some(node.clone()),
+        session: String::new(),
+        bitrate: report.bitrate,
+    };
+    report.legs.iter().map(leg).collect()
 }
