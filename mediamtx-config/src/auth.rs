@@ -4,8 +4,6 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
 use crate::common::{Credential, Server};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::{Map, Yaml};
@@ -13,8 +11,7 @@ use crate::yaml::{Map, Yaml};
 pub(crate) const LOOPBACK: [&str; 2] = ["127.0.0.1", "::1"];
 
 /// Who may do what on this server: the operator's own rules. The fleet's are added to them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Auth {
     /// Users in the file.
     Internal { users: Vec<User> },
@@ -45,15 +42,12 @@ impl Auth {
 }
 
 /// One entry of `authInternalUsers`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct User {
     /// `any` is everyone, anonymous ones too; the password is then unused.
     pub user: String,
-    #[serde(default)]
     pub password: String,
     /// Addresses and networks it may come from; empty: any.
-    #[serde(default)]
     pub ips: Vec<String>,
     pub permissions: Vec<Permission>,
 }
@@ -120,17 +114,14 @@ impl std::fmt::Debug for User {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Permission {
     pub action: Action,
     /// A path, or a regular expression after `~`; empty: every path.
-    #[serde(default)]
     pub path: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     Publish,
     Read,

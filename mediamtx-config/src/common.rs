@@ -6,8 +6,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::auth::{Action, Auth};
 use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
@@ -15,20 +13,17 @@ use crate::yaml::Map;
 
 /// What must be alike on every node of a fleet, since a relay that splits packets otherwise than its source renumbers
 /// them, and then two legs of a stream no longer carry the same sequence numbers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetWide {
     /// The fleet's own user: pulls between nodes, playback, API.
     pub credential: Credential,
     /// Accepted beside it, while the fleet goes over to it (none).
-    #[serde(default)]
     pub next_credential: Option<Credential>,
     /// Largest UDP payload in bytes, 512 to 1472 (1452); RTP packets are cut to 12 bytes less, on TCP too.
     pub udp_max_payload_size: u16,
     /// Takes 10 bytes off the largest packet unless it is `No`, hence alike everywhere.
     pub rtsp_encryption: RtspEncryption,
     /// A PEM file with certificate and key: HLS, WHEP and RTMP then speak nothing but TLS (none).
-    #[serde(default)]
     pub players_pem: Option<String>,
     /// Packets waiting for one reader before any is discarded; a power of two (2048, which is 3 s at 8 Mbit/s, where
     /// MediaMTX's own 512 is under one).
@@ -56,8 +51,7 @@ impl From<Credential> for FleetWide {
 }
 
 /// A user name and its password, or their `sha256:` / `argon2:` hashes. `Debug` shows no password.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
     pub user: String,
     pub password: String,
@@ -88,16 +82,14 @@ impl std::fmt::Debug for Credential {
 }
 
 /// RTSP over TLS beside or instead of plain RTSP.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RtspEncryption {
     No,
     Optional { address: SocketAddr, key: String, certificate: String },
     Strict { address: SocketAddr, key: String, certificate: String },
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LogLevel {
     Error,
     Warn,

@@ -5,8 +5,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::auth::{Action, Auth};
 use crate::common::{Credential, FleetWide, LogLevel, Server, rendered};
 use crate::protocols::Protocols;
@@ -14,8 +12,7 @@ use crate::setting::{self, InvalidSetting};
 use crate::yaml::Map;
 
 /// Settings of a distribution node; [`DistributionServer::new`] fills in all that has a default.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DistributionServer {
     pub fleet: FleetWide,
     /// Id of this node; the pulls carry it as `?pull=ID`, so that nobody takes them for readers.
@@ -54,13 +51,10 @@ pub struct DistributionServer {
     /// in `X-Forwarded-For` (none).
     pub trusted_proxies: Vec<String>,
     /// SHA-256 of the one certificate that owners are trusted by behind `rtsps://` (none: the machine's authorities judge).
-    #[serde(default)]
     pub trusts: Option<String>,
     /// Sites whose pages may play by HLS and WebRTC, beside MediaMTX's own (none is named: all may).
-    #[serde(default)]
     pub origins: Option<Vec<String>>,
     /// Beside RTSP (none).
-    #[serde(default)]
     pub protocols: Protocols,
     /// An owner that sends nothing for so long is gone (15 s). Beside a camera's rare pictures its MediaMTX sends a report every
     /// 10 s (`senderReportPeriod` of gortsplib).
@@ -68,20 +62,17 @@ pub struct DistributionServer {
     pub log_level: LogLevel,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hls {
     pub address: SocketAddr,
     /// `lowLatency`, which Apple devices want over TLS, or `fmp4` or `mpegts`.
     pub variant: HlsVariant,
     /// Any balancer is believed what it says of a client's address, and not only `trusted_proxies` (false): a session is held to one
     /// address, and goes on through another balancer so. Nobody may be judged by his address then.
-    #[serde(default)]
     pub believes_all: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HlsVariant {
     LowLatency,
     Fmp4,
@@ -96,18 +87,15 @@ impl Hls {
 }
 
 /// Signalling crosses the load balancer; media goes straight to this node, which must be reachable for it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebRtc {
     /// WHEP, over HTTP.
     pub address: SocketAddr,
     /// Media.
     pub udp: SocketAddr,
     /// Media over TCP, for viewers whose network lets no UDP through (none).
-    #[serde(default)]
     pub tcp: Option<SocketAddr>,
     /// Public addresses or names of this node, where they are not those of its interfaces.
-    #[serde(default)]
     pub additional_hosts: Vec<String>,
 }
 

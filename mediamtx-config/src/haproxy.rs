@@ -15,8 +15,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::setting::{self, InvalidSetting, invalid};
 
 mod backend;
@@ -34,8 +32,7 @@ pub const HAS_WEIGHTS: &str = "weight 100";
 const MAX_FILES: u32 = 1 << 20;
 
 /// Settings of one balancer; [`Haproxy::new`] fills in all that has a default.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Haproxy {
     /// Name of this balancer, the first part of what `agent-send` says; different for each balancer.
     pub name: String,
@@ -47,7 +44,6 @@ pub struct Haproxy {
     /// its first check, also one that is drained.
     pub state_file: Option<String>,
     /// It is a release that places a server by a hash of its id (false): 3.0 before 3.0.13, 3.1 before 3.1.10, 3.2 before 3.2.7.
-    #[serde(default)]
     pub hashes_ids: bool,
     /// Connections at once (as many as the limit on open files allows, each taking two, and half a million at most; HAProxy does
     /// not start where this asks for more than the limit).
@@ -64,32 +60,26 @@ pub struct Haproxy {
     /// still connect without it.
     pub send_proxy: bool,
     /// Clients come through TLS, which ends here (none).
-    #[serde(default)]
     pub tls: Option<Tls>,
     /// Another program serves RTSP (false): its backends are there for their agent checks, by which nodes know this balancer.
-    #[serde(default)]
     pub rtsp_elsewhere: bool,
     pub ingestion: Option<Frontend>,
     pub distribution: Option<DistributionFrontends>,
     /// Beside these (none).
-    #[serde(default)]
     pub rtmp: RtmpFrontends,
     /// The agents' HTTP API, for workers that reach nothing but this balancer (none).
-    #[serde(default)]
     pub agents: Option<Frontend>,
 }
 
 /// Where cameras publish by RTMP, and where it is read.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RtmpFrontends {
     pub ingestion: Option<Frontend>,
     pub distribution: Option<Frontend>,
 }
 
 /// HLS, WHEP and the agents are then served by it alone, at their own addresses. Apple's players want that for low latency.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     /// A PEM file with the certificate, those that vouch for it, and the key. HAProxy reads it when it starts or is reloaded.
     pub certificate: String,
@@ -100,36 +90,27 @@ pub struct Tls {
 }
 
 /// One address that clients connect to, and the servers behind it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frontend {
     pub bind: SocketAddr,
     pub servers: Servers,
 }
 
 /// RTSP always; HLS and WHEP where they are wanted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DistributionFrontends {
     pub rtsp: Frontend,
-    #[serde(default)]
     pub hls: Option<Frontend>,
-    #[serde(default)]
     pub whep: Option<Frontend>,
     /// How far a server may be over the mean before its streams spread, in percent, over 100 (150). With few
     /// connections per server a stream spreads early: at 150, three servers hold two connections as one each.
-    #[serde(default = "default_balance_factor")]
     pub balance_factor: u32,
-}
-
-const fn default_balance_factor() -> u32 {
-    150
 }
 
 impl DistributionFrontends {
     #[must_use]
     pub const fn rtsp_only(rtsp: Frontend) -> Self {
-        Self { rtsp, hls: None, whep: None, balance_factor: default_balance_factor() }
+        Self { rtsp, hls: None, whep: None, balance_factor: 150 }
     }
 
     /// Where browsers see streams.
@@ -145,14 +126,12 @@ impl DistributionFrontends {
 }
 
 /// The servers of a backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Servers {
     List(Vec<Server>),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// The node's id.
     pub name: String,
@@ -161,10 +140,8 @@ pub struct Server {
     /// Where the node's agent answers agent checks.
     pub agent: SocketAddr,
     /// It speaks TLS only, and so does HAProxy with it, whatever its clients do (false).
-    #[serde(default)]
     pub tls: bool,
     /// A PEM file that holds the certificate which it must show then (none: it is known by its address).
-    #[serde(default)]
     pub trusted: Option<String>,
 }
 

@@ -3,8 +3,6 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use crate::auth::{Action, Auth};
 use crate::common::{FleetWide, LogLevel, Server, rendered};
 use crate::protocols::Protocols;
@@ -12,8 +10,7 @@ use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
 /// Settings of an ingestion node; [`IngestionServer::new`] fills in all that has a default.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IngestionServer {
     pub fleet: FleetWide,
     /// Where cameras publish and distribution nodes pull (0.0.0.0:8554).
@@ -34,7 +31,6 @@ pub struct IngestionServer {
     /// Addresses and networks of load balancers that send the PROXY protocol (none).
     pub trusted_proxies: Vec<String>,
     /// Beside RTSP (none).
-    #[serde(default)]
     pub protocols: Protocols,
     /// A camera that sends nothing for so long is gone (25 s): some send one picture in 20 s, and no reports in between.
     pub read_timeout: Duration,
@@ -42,8 +38,7 @@ pub struct IngestionServer {
 }
 
 /// A ring on disk: what is older than `delete_after` goes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recording {
     /// Folder that holds one folder per path (/var/lib/mtxfleet/recordings).
     pub dir: String,

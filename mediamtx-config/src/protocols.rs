@@ -2,14 +2,11 @@
 
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
 /// Each is off unless it has an address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Protocols {
     /// TCP (port 1935 by custom).
     pub rtmp: Option<SocketAddr>,
