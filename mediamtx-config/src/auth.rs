@@ -8,8 +8,6 @@ use crate::common::{Credential, Server};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::{Map, Yaml};
 
-pub(crate) const LOOPBACK: [&str; 2] = ["127.0.0.1", "::1"];
-
 /// Who may do what on this server: the operator's own rules. The fleet's are added to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Auth {
@@ -17,11 +15,6 @@ pub enum Auth {
     Internal { users: Vec<User> },
     /// The agent beside this server is asked, which knows the fleet's own credential and who else may do what.
     Agent { address: SocketAddr },
-    /// Every action is asked of this URL; on an ingestion node it must let the fleet's credential `read` and
-    /// `playback`. API and metrics, which listen on loopback only, are not asked.
-    Http { address: String },
-    /// Tokens. Distribution nodes only: the fleet's own credential is no token.
-    Jwt { jwks: String },
 }
 
 impl Auth {
@@ -36,7 +29,6 @@ impl Auth {
                 users.iter().enumerate().try_for_each(|(index, user)| user.check(&format!("auth.users[{index}]")))
             }
             Self::Agent { address } => setting::loopback("auth.address", *address),
-            Self::Http { .. } | Self::Jwt { .. } => Ok(()),
         }
     }
 }
@@ -66,10 +58,8 @@ impl User {
         Self { user: user.into(), password: password.into(), ips: Vec::new(), permissions }
     }
 
-    #[must_use]
-    pub fn from_ips(mut self, ips: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        self.ips = ips.into_iter().map(Into::into).collect();
-        self
+    fn on_loopback(self) -> Self {
+        Self { ips: vec!["127.0.0.1".to_owned(), "::1".to_owned()], ..self }
     }
 
     fn check(&self, name: &str) -> Result<(), InvalidSetting> {
@@ -90,18 +80,10 @@ impl User {
     }
 
     fn render(&self) -> Map {
+        let permissions: Vec<Map> = self.permissions.iter().map(Permission::render).collect();
         let mut map = Map::default();
-        map.put("user", self.user.as_str()).put("pass", self.password.as_str()).put("ips", self.ips.clone());
-        let permissions: Vec<Map> = self
-            .permissions
-            .iter()
-            .map(|permission| {
-                let mut map = Map::default();
-                map.put("action", permission.action.name()).put("path", permission.path.as_str());
-                map
-            })
-            .collect();
-        map.put("permissions", permissions);
+        map.put("user", self.user.as_str()).put("pass", self.password.as_str());
+        map.put("ips", self.ips.clone()).put("permissions", permissions);
         map
     }
 }
@@ -119,6 +101,14 @@ pub struct Permission {
     pub action: Action,
     /// A path, or a regular expression after `~`; empty: every path.
     pub path: String,
+}
+
+impl Permission {
+    fn render(&self) -> Map {
+        let mut map = Map::default();
+        map.put("action", self.action.name()).put("path", self.path.as_str());
+        map
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,13 +143,12 @@ impl Server<'_> {
                 for Credential { user, password } in
                     std::iter::once(&self.fleet.credential).chain(&self.fleet.next_credential)
                 {
-                    if !self.fleet_actions.is_empty() {
-                        all.push(User::named(user, password, self.fleet_actions.iter().copied()).render());
-                    }
-                    all.push(User::named(user, password, local).from_ips(LOOPBACK).render());
+                    // An agent reads its own node's streams, and warms them, also where viewers need a credential.
+                    all.push(User::named(user, password, [Action::Read]).render());
+                    all.push(User::named(user, password, local).on_loopback().render());
                 }
                 if self.anonymous_loopback_api {
-                    all.push(User::anyone([Action::Api, Action::Metrics]).from_ips(LOOPBACK).render());
+                    all.push(User::anyone([Action::Api, Action::Metrics]).on_loopback().render());
                 }
                 all.extend(users.iter().map(User::render));
                 map.put("authMethod", "internal").put("authInternalUsers", all);
@@ -168,25 +157,6 @@ impl Server<'_> {
                 map.put("authMethod", "http").put("authHTTPAddress", format!("http://{address}/"));
                 map.put("authHTTPExclude", Vec::<Yaml>::new());
             }
-            Auth::Http { address } => {
-                map.put("authMethod", "http").put("authHTTPAddress", address.as_str());
-                map.put("authHTTPExclude", exclude_local());
-            }
-            Auth::Jwt { jwks } => {
-                map.put("authMethod", "jwt").put("authJWTJWKS", jwks.as_str());
-                map.put("authJWTExclude", exclude_local());
-            }
         }
     }
-}
-
-fn exclude_local() -> Vec<Yaml> {
-    [Action::Api, Action::Metrics]
-        .into_iter()
-        .map(|action| {
-            let mut map = Map::default();
-            map.put("action", action.name());
-            Yaml::from(map)
-        })
-        .collect()
 }

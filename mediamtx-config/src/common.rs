@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::auth::{Action, Auth};
+use crate::auth::Auth;
 use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
@@ -109,46 +109,11 @@ impl LogLevel {
     }
 }
 
-/// The file of one kind of node, which has `check`, `server` and `render_rest`.
-macro_rules! rendered {
-    ($node:ty, $kind:literal) => {
-        impl $node {
-            /// The text of `mediamtx.yml`.
-            ///
-            /// # Errors
-            /// [`InvalidSetting`] for the first setting that MediaMTX would refuse or that would open an inner port.
-            pub fn render(&self) -> Result<String, InvalidSetting> {
-                Ok(self.document()?.to_string())
-            }
-
-            /// The same, to be merged with settings of the operator's own.
-            ///
-            /// # Errors
-            /// As [`Self::render`].
-            pub fn document(&self) -> Result<$crate::Document, InvalidSetting> {
-                self.check()?;
-                let mut file = Map::default();
-                self.server().render(&mut file)?;
-                self.render_rest(&mut file);
-                let heading = concat!(
-                    "# ",
-                    $kind,
-                    " node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.\n"
-                );
-                Ok($crate::Document::new(heading, file))
-            }
-        }
-    };
-}
-pub(crate) use rendered;
-
 /// The part of a server's settings that does not depend on its role.
 #[derive(Debug)]
 pub(crate) struct Server<'a> {
     pub(crate) fleet: &'a FleetWide,
     pub(crate) auth: &'a Auth,
-    /// What the fleet's user may do from anywhere, beside API, metrics and playback from loopback.
-    pub(crate) fleet_actions: &'a [Action],
     pub(crate) anonymous_loopback_api: bool,
     pub(crate) log_level: LogLevel,
     pub(crate) read_timeout: Duration,
@@ -161,8 +126,10 @@ pub(crate) struct Server<'a> {
 }
 
 impl Server<'_> {
-    pub(crate) fn render(&self, map: &mut Map) -> Result<(), InvalidSetting> {
+    /// The beginning of its file, to which each role adds the rest.
+    pub(crate) fn render(&self) -> Result<Map, InvalidSetting> {
         self.check()?;
+        let mut map = Map::default();
         map.put("logLevel", self.log_level.name())
             .put("readTimeout", self.read_timeout)
             .put("writeTimeout", Duration::from_secs(10))
@@ -172,7 +139,7 @@ impl Server<'_> {
                 u64::from(self.fleet.write_queue_size),
             )
             .put("udpMaxPayloadSize", u64::from(self.fleet.udp_max_payload_size));
-        self.render_auth(map);
+        self.render_auth(&mut map);
         // MediaMTX lets pages of every origin ask, by default: one that a user of this machine has open, too.
         let none = Vec::<&str>::new;
         map.put("api", true).put("apiAddress", self.api).put("apiAllowOrigins", none());
@@ -182,13 +149,13 @@ impl Server<'_> {
         if let Some(address) = self.playback {
             map.put("playbackAddress", address).put("playbackAllowOrigins", none());
         }
-        self.render_rtsp(map);
-        self.protocols.render(self.trusted_proxies, map);
+        self.render_rtsp(&mut map);
+        self.protocols.render(self.trusted_proxies, &mut map);
         if let Some((pem, address)) = self.fleet.players_pem.as_deref().zip(self.protocols.rtmp) {
             map.set("rtmpEncryption", "strict".into());
             map.put("rtmpsAddress", address).put("rtmpServerKey", pem).put("rtmpServerCert", pem);
         }
-        Ok(())
+        Ok(map)
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
@@ -202,7 +169,6 @@ impl Server<'_> {
         if !self.fleet.write_queue_size.is_power_of_two() || self.fleet.write_queue_size > 1 << 20 {
             return invalid("fleet.write_queue_size", "give a power of two up to 1048576, such as 2048");
         }
-        setting::positive("read_timeout", self.read_timeout)?;
         setting::loopback("api", self.api)?;
         setting::loopback("metrics", self.metrics)?;
         if let Some(address) = self.playback {

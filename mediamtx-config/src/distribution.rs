@@ -6,10 +6,28 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::auth::{Action, Auth};
-use crate::common::{Credential, FleetWide, LogLevel, Server, rendered};
+use crate::common::{Credential, FleetWide, LogLevel, Server};
+use crate::document::Document;
 use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting};
 use crate::yaml::Map;
+
+const HEADING: &str = "# Distribution node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.\n";
+
+/// An owner that sends nothing for so long is gone. Beside a camera's rare pictures its MediaMTX sends a report every
+/// 10 s (`senderReportPeriod` of gortsplib).
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Pass on the wall time that the ingestion node gave each frame, so that every node tells the same time for the
+/// same frame. By that time two sessions of `players/mtxfleet.js` over HLS show the same picture when one takes the
+/// other's place, and a worker finds in recordings where it was; with the nodes' own times both would be off by what their
+/// clocks are.
+///
+/// It has a price at a cold start: MediaMTX skips what comes before the first sender report, and the owner's MediaMTX sends
+/// that one right after the first packet of a keyframe (gortsplib's `rtpsender`, which knows no other packet whose time is
+/// sure). So the first keyframe is cut, some 5 to 12 packets of it, and pictures begin with the second. An agent that
+/// relays sends the report first, and a stream that somebody reads already is not concerned.
+const USE_ABSOLUTE_TIMESTAMP: bool = true;
 
 /// Settings of a distribution node; [`DistributionServer::new`] fills in all that has a default.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,16 +55,6 @@ pub struct DistributionServer {
     pub start_timeout: Duration,
     /// A stream is pulled so long after its last reader left (10 s): a worker that comes back finds it warm.
     pub close_after: Duration,
-    /// Pass on the wall time that the ingestion node gave each frame, so that every node tells the same time for the
-    /// same frame (true). By that time two sessions of `players/mtxfleet.js` over HLS show the same picture when one takes the
-    /// other's place, and a worker finds in recordings where it was; with the nodes' own times both would be off by what their
-    /// clocks are.
-    ///
-    /// It has a price at a cold start: MediaMTX skips what comes before the first sender report, and the owner's MediaMTX sends
-    /// that one right after the first packet of a keyframe (gortsplib's `rtpsender`, which knows no other packet whose time is
-    /// sure). So the first keyframe is cut, some 5 to 12 packets of it, and pictures begin with the second. An agent that
-    /// relays sends the report first, and a stream that somebody reads already is not concerned.
-    pub use_absolute_timestamp: bool,
     /// Addresses and networks of load balancers that tell a client's own address: over RTSP by the PROXY protocol, over HTTP
     /// in `X-Forwarded-For` (none).
     pub trusted_proxies: Vec<String>,
@@ -56,33 +64,22 @@ pub struct DistributionServer {
     pub origins: Option<Vec<String>>,
     /// Beside RTSP (none).
     pub protocols: Protocols,
-    /// An owner that sends nothing for so long is gone (15 s). Beside a camera's rare pictures its MediaMTX sends a report every
-    /// 10 s (`senderReportPeriod` of gortsplib).
-    pub read_timeout: Duration,
     pub log_level: LogLevel,
 }
 
+/// Of the variant `lowLatency`, which Apple devices want over TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hls {
     pub address: SocketAddr,
-    /// `lowLatency`, which Apple devices want over TLS, or `fmp4` or `mpegts`.
-    pub variant: HlsVariant,
     /// Any balancer is believed what it says of a client's address, and not only `trusted_proxies` (false): a session is held to one
     /// address, and goes on through another balancer so. Nobody may be judged by his address then.
     pub believes_all: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HlsVariant {
-    LowLatency,
-    Fmp4,
-    Mpegts,
-}
-
 impl Hls {
     #[must_use]
     pub const fn new(address: SocketAddr) -> Self {
-        Self { address, variant: HlsVariant::LowLatency, believes_all: false }
+        Self { address, believes_all: false }
     }
 }
 
@@ -98,8 +95,6 @@ pub struct WebRtc {
     /// Public addresses or names of this node, where they are not those of its interfaces.
     pub additional_hosts: Vec<String>,
 }
-
-rendered!(DistributionServer, "Distribution");
 
 impl DistributionServer {
     /// `fleet` is the credential that every member uses between nodes, `node` this node's id, `resolver` where its
@@ -119,37 +114,31 @@ impl DistributionServer {
             webrtc: None,
             start_timeout: Duration::from_secs(10),
             close_after: Duration::from_secs(10),
-            use_absolute_timestamp: true,
             trusted_proxies: Vec::new(),
             trusts: None,
             origins: None,
             protocols: Protocols::default(),
-            read_timeout: Duration::from_secs(15),
             log_level: LogLevel::Info,
         }
     }
 
-    fn server(&self) -> Server<'_> {
-        Server {
-            fleet: &self.fleet,
-            auth: &self.auth,
-            // An agent reads its own node's streams, and warms them, also where viewers need a credential.
-            fleet_actions: &[Action::Read],
-            anonymous_loopback_api: self.anonymous_loopback_api,
-            log_level: self.log_level,
-            read_timeout: self.read_timeout,
-            rtsp: self.rtsp,
-            api: self.api,
-            metrics: self.metrics,
-            playback: None,
-            trusted_proxies: &self.trusted_proxies,
-            protocols: self.protocols,
-        }
+    /// The text of `mediamtx.yml`.
+    ///
+    /// # Errors
+    /// [`InvalidSetting`] for the first setting that MediaMTX would refuse or that would open an inner port.
+    pub fn render(&self) -> Result<String, InvalidSetting> {
+        Ok(self.document()?.to_string())
     }
 
-    fn render_rest(&self, file: &mut Map) {
-        self.render_hls(file);
-        self.render_webrtc(file);
+    /// The same, to be merged with settings of the operator's own.
+    ///
+    /// # Errors
+    /// As [`Self::render`].
+    pub fn document(&self) -> Result<Document, InvalidSetting> {
+        self.check()?;
+        let mut file = self.server().render()?;
+        self.render_hls(&mut file);
+        self.render_webrtc(&mut file);
 
         let Credential { user, password } = &self.fleet.credential;
         let source = format!("rtsp://{user}:{password}@{}/$G1?pull={}", self.resolver, self.node);
@@ -164,7 +153,7 @@ impl DistributionServer {
         .put("sourceOnDemandStartTimeout", self.start_timeout)
         .put("sourceOnDemandCloseAfter", self.close_after)
         .put("rtspTransport", "tcp")
-        .put("useAbsoluteTimestamp", self.use_absolute_timestamp)
+        .put("useAbsoluteTimestamp", USE_ABSOLUTE_TIMESTAMP)
         .put("record", false);
         if let Some(fingerprint) = &self.trusts {
             path.put("sourceFingerprint", fingerprint.as_str());
@@ -172,17 +161,29 @@ impl DistributionServer {
         let mut paths = Map::default();
         paths.put("~^(.+)$", path);
         file.put("paths", paths);
+        Ok(Document::new(HEADING, file))
+    }
+
+    fn server(&self) -> Server<'_> {
+        Server {
+            fleet: &self.fleet,
+            auth: &self.auth,
+            anonymous_loopback_api: self.anonymous_loopback_api,
+            log_level: self.log_level,
+            read_timeout: READ_TIMEOUT,
+            rtsp: self.rtsp,
+            api: self.api,
+            metrics: self.metrics,
+            playback: None,
+            trusted_proxies: &self.trusted_proxies,
+            protocols: self.protocols,
+        }
     }
 
     fn render_hls(&self, file: &mut Map) {
         file.put("hls", self.hls.is_some());
         if let Some(hls) = &self.hls {
-            let variant = match hls.variant {
-                HlsVariant::LowLatency => "lowLatency",
-                HlsVariant::Fmp4 => "fmp4",
-                HlsVariant::Mpegts => "mpegts",
-            };
-            file.put("hlsAddress", hls.address).put("hlsVariant", variant).put("hlsAlwaysRemux", false);
+            file.put("hlsAddress", hls.address).put("hlsVariant", "lowLatency").put("hlsAlwaysRemux", false);
             let believed = match hls.believes_all {
                 true => vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
                 false => self.trusted_proxies.clone(),

@@ -31,6 +31,23 @@ pub const HAS_WEIGHTS: &str = "weight 100";
 /// Containers may have a limit of a billion open files, for which HAProxy 2.6 would reserve memory. Newer ones bound it so, too.
 const MAX_FILES: u32 = 1 << 20;
 
+/// A server that cannot be connected to in time is left for another; an RTSP connection on which nothing passes for an hour is closed.
+const DEFAULTS: &str =
+    "    # A server that died since its last check refuses: the connection goes to another after a second.
+    option redispatch 1
+    retries 3
+    timeout connect 2s
+    timeout check 2s
+    timeout client 60s
+    timeout server 60s
+    timeout client-fin 10s
+    timeout server-fin 10s
+    timeout http-request 10s
+    timeout http-keep-alive 30s
+    # A published or read stream: both ends talk, one of them rarely.
+    timeout tunnel 3600s
+";
+
 /// Settings of one balancer; [`Haproxy::new`] fills in all that has a default.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Haproxy {
@@ -52,10 +69,6 @@ pub struct Haproxy {
     pub agent_interval: Duration,
     /// Time between two health checks (1 s); two that fail take a server out. Of RTSP and RTMP, while nothing fails, ten times as much.
     pub check_interval: Duration,
-    /// Time to connect to a server (2 s); then another is tried.
-    pub connect_timeout: Duration,
-    /// An RTSP connection on which nothing passes for so long is closed (1 h).
-    pub tunnel_timeout: Duration,
     /// Send the PROXY protocol, version 2, to RTSP and RTMP servers (false); they need `trusted_proxies`, and members then
     /// still connect without it.
     pub send_proxy: bool,
@@ -163,8 +176,6 @@ impl Haproxy {
             max_connections: None,
             agent_interval: Duration::from_millis(500),
             check_interval: Duration::from_secs(1),
-            connect_timeout: Duration::from_secs(2),
-            tunnel_timeout: Duration::from_secs(3600),
             send_proxy: false,
             tls: None,
             rtsp_elsewhere: false,
@@ -219,16 +230,7 @@ impl Haproxy {
         if self.state_file.is_some() {
             out.push_str("    load-server-state-from-file global\n");
         }
-        out.push_str(
-            "    # A server that died since its last check refuses: the connection goes to another after a second.\n",
-        );
-        out.push_str("    option redispatch 1\n    retries 3\n");
-        out.push_str(&format!("    timeout connect {}\n", setting::duration(self.connect_timeout)));
-        out.push_str("    timeout check 2s\n    timeout client 60s\n    timeout server 60s\n");
-        out.push_str("    timeout client-fin 10s\n    timeout server-fin 10s\n");
-        out.push_str("    timeout http-request 10s\n    timeout http-keep-alive 30s\n");
-        out.push_str("    # A published or read stream: both ends talk, one of them rarely.\n");
-        out.push_str(&format!("    timeout tunnel {}\n", setting::duration(self.tunnel_timeout)));
+        out.push_str(DEFAULTS);
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
@@ -244,14 +246,8 @@ impl Haproxy {
         if self.max_connections == Some(0) {
             return invalid("max_connections", "give at least 1");
         }
-        for (name, value) in [
-            ("agent_interval", self.agent_interval),
-            ("check_interval", self.check_interval),
-            ("connect_timeout", self.connect_timeout),
-            ("tunnel_timeout", self.tunnel_timeout),
-        ] {
-            setting::positive(name, value)?;
-        }
+        setting::positive("agent_interval", self.agent_interval)?;
+        setting::positive("check_interval", self.check_interval)?;
         let mut frontends = Vec::new();
         frontends.extend(self.ingestion.as_ref().map(|frontend| ("ingestion", frontend)));
         if let Some(distribution) = &self.distribution {

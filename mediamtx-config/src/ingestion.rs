@@ -4,10 +4,23 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::auth::{Action, Auth};
-use crate::common::{FleetWide, LogLevel, Server, rendered};
+use crate::common::{FleetWide, LogLevel, Server};
+use crate::document::Document;
 use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
+
+const HEADING: &str = "# Ingestion node of mtxfleet, for MediaMTX 1.20. Rendered: edit its settings instead.\n";
+
+/// A camera that sends nothing for so long is gone: some send one picture in 20 s, and no reports in between.
+const READ_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A recording is written, and so readable, this late.
+const PART: Duration = Duration::from_millis(200);
+
+/// Length of one file. Files go as a whole, once they *began* before [`Recording::delete_after`]; so what is sure to be there is so much
+/// less than that.
+const SEGMENT: Duration = Duration::from_secs(30);
 
 /// Settings of an ingestion node; [`IngestionServer::new`] fills in all that has a default.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,15 +38,10 @@ pub struct IngestionServer {
     pub anonymous_loopback_api: bool,
     /// The rolling recording that closes the gap after a crash (on).
     pub recording: Option<Recording>,
-    /// Take the cameras' clocks instead of this machine's (false). A camera that sends no RTCP sender report would
-    /// deliver nothing at all, and one with a wrong clock would shift its recording.
-    pub use_absolute_timestamp: bool,
     /// Addresses and networks of load balancers that send the PROXY protocol (none).
     pub trusted_proxies: Vec<String>,
     /// Beside RTSP (none).
     pub protocols: Protocols,
-    /// A camera that sends nothing for so long is gone (25 s): some send one picture in 20 s, and no reports in between.
-    pub read_timeout: Duration,
     pub log_level: LogLevel,
 }
 
@@ -44,12 +52,7 @@ pub struct Recording {
     pub dir: String,
     /// Where it can be asked for; loopback (127.0.0.1:9996).
     pub playback: SocketAddr,
-    /// Written, and so readable, this late (200 ms).
-    pub part: Duration,
-    /// Length of one file (30 s). Files go as a whole, once they *began* before `delete_after`; so what is sure to be
-    /// there is the last `delete_after` - `segment`.
-    pub segment: Duration,
-    /// Age at which a file goes (5 min); at least twice `segment`. MediaMTX looks every `delete_after` / 2, so up to
+    /// Age at which a file goes (5 min); at least twice the 30 s of one file. MediaMTX looks every `delete_after` / 2, so up to
     /// half as much again lies on the disk.
     pub delete_after: Duration,
 }
@@ -59,14 +62,10 @@ impl Default for Recording {
         Self {
             dir: "/var/lib/mtxfleet/recordings".to_owned(),
             playback: SocketAddr::from((Ipv4Addr::LOCALHOST, 9996)),
-            part: Duration::from_millis(200),
-            segment: Duration::from_secs(30),
             delete_after: Duration::from_secs(300),
         }
     }
 }
-
-rendered!(IngestionServer, "Ingestion");
 
 impl IngestionServer {
     /// `fleet` is the credential that every member uses between nodes.
@@ -81,22 +80,59 @@ impl IngestionServer {
             auth: Auth::anyone([Action::Publish, Action::Read]),
             anonymous_loopback_api: false,
             recording: Some(Recording::default()),
-            use_absolute_timestamp: false,
             trusted_proxies: Vec::new(),
             protocols: Protocols::default(),
-            read_timeout: Duration::from_secs(25),
             log_level: LogLevel::Info,
         }
+    }
+
+    /// The text of `mediamtx.yml`.
+    ///
+    /// # Errors
+    /// [`InvalidSetting`] for the first setting that MediaMTX would refuse or that would open an inner port.
+    pub fn render(&self) -> Result<String, InvalidSetting> {
+        Ok(self.document()?.to_string())
+    }
+
+    /// The same, to be merged with settings of the operator's own.
+    ///
+    /// # Errors
+    /// As [`Self::render`].
+    pub fn document(&self) -> Result<Document, InvalidSetting> {
+        self.check()?;
+        let mut file = self.server().render()?;
+        file.put("hls", false).put("webrtc", false);
+
+        let mut defaults = Map::default();
+        defaults
+            .put("source", "publisher")
+            .put("overridePublisher", true)
+            // Not the cameras' clocks instead of this machine's: a camera that sends no RTCP sender report would deliver nothing at
+            // all, and one with a wrong clock would shift its recording.
+            .put("useAbsoluteTimestamp", false)
+            .put("record", self.recording.is_some());
+        if let Some(recording) = &self.recording {
+            let pattern = format!("{}/%path/%Y-%m-%d_%H-%M-%S-%f", recording.dir.trim_end_matches('/'));
+            defaults
+                .put("recordPath", pattern)
+                .put("recordFormat", "fmp4")
+                .put("recordPartDuration", PART)
+                .put("recordSegmentDuration", SEGMENT)
+                .put("recordDeleteAfter", recording.delete_after);
+        }
+        let mut paths = Map::default();
+        paths.put("all_others", Map::default());
+        file.put("pathDefaults", defaults).put("paths", paths);
+        Ok(Document::new(HEADING, file))
     }
 
     fn server(&self) -> Server<'_> {
         Server {
             fleet: &self.fleet,
             auth: &self.auth,
-            fleet_actions: &[Action::Read],
             anonymous_loopback_api: self.anonymous_loopback_api,
             log_level: self.log_level,
-            read_timeout: self.read_timeout,
+            read_timeout: READ_TIMEOUT,
             rtsp: self.rtsp,
             api: self.api,
             metrics: self.metrics,
@@ -106,41 +142,13 @@ impl IngestionServer {
         }
     }
 
-    fn render_rest(&self, file: &mut Map) {
-        file.put("hls", false).put("webrtc", false);
-
-        let mut defaults = Map::default();
-        defaults
-            .put("source", "publisher")
-            .put("overridePublisher", true)
-            .put("useAbsoluteTimestamp", self.use_absolute_timestamp)
-            .put("record", self.recording.is_some());
-        if let Some(recording) = &self.recording {
-            let pattern = format!("{}/%path/%Y-%m-%d_%H-%M-%S-%f", recording.dir.trim_end_matches('/'));
-            defaults
-                .put("recordPath", pattern)
-                .put("recordFormat", "fmp4")
-                .put("recordPartDuration", recording.part)
-                .put("recordSegmentDuration", recording.segment)
-                .put("recordDeleteAfter", recording.delete_after);
-        }
-        let mut paths = Map::default();
-        paths.put("all_others", Map::default());
-        file.put("pathDefaults", defaults).put("paths", paths);
-    }
-
     fn check(&self) -> Result<(), InvalidSetting> {
         let mut listeners = vec![("rtsp", self.rtsp), ("api", self.api), ("metrics", self.metrics)];
-        if let Auth::Jwt { .. } = self.auth {
-            return invalid("auth", "the fleet's own pulls carry no token; use internal or http on ingestion nodes");
-        }
         if let Some(recording) = &self.recording {
             listeners.push(("recording.playback", recording.playback));
-            setting::positive("recording.part", recording.part)?;
-            setting::positive("recording.segment", recording.segment)?;
             setting::positive("recording.delete_after", recording.delete_after)?;
-            if recording.delete_after < 2 * recording.segment {
-                return invalid("recording.delete_after", "must be at least twice recording.segment");
+            if recording.delete_after < 2 * SEGMENT {
+                return invalid("recording.delete_after", format!("must be at least twice the {SEGMENT:?} of a file"));
             }
             if recording.dir.is_empty() || recording.dir.contains('%') {
                 return invalid("recording.dir", "give a folder, without %");

@@ -130,7 +130,6 @@ fn what_cannot_be_rendered_names_the_setting() {
     assert_eq!(ingestion(|s| s.fleet.write_queue_size = 1000), "fleet.write_queue_size");
     assert_eq!(ingestion(|s| s.fleet.udp_max_payload_size = 1500), "fleet.udp_max_payload_size");
     assert_eq!(ingestion(|s| s.fleet.credential.password = "a b".into()), "fleet.credential.password");
-    assert_eq!(ingestion(|s| s.auth = Auth::Jwt { jwks: "https://id.example/jwks".into() }), "auth");
     assert_eq!(
         ingestion(|s| s.auth = Auth::Internal { users: vec![User::named("cam", "pass word", [Action::Publish])] }),
         "auth.users[0].password"

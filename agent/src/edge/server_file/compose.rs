@@ -84,7 +84,7 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
             let playback = local_address(&mediamtx.playback, "mediamtx.playback")?;
             // The agent has those deleted that are in the archive.
             let delete_after = if config.archive.is_some() { KEPT_AT_MOST } else { default.delete_after };
-            let recording = rendered.record.then_some(Recording { dir, playback, delete_after, ..default });
+            let recording = rendered.record.then_some(Recording { dir, playback, delete_after });
             let server = IngestionServer { anonymous_loopback_api, ..IngestionServer::new(fleet) };
             let auth = auth.unwrap_or(server.auth.clone());
             IngestionServer { rtsp, api, metrics, recording, trusted_proxies, protocols, auth, ..server }.document()
