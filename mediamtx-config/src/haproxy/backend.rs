@@ -17,13 +17,6 @@ pub(super) const INGESTION_RTMP: &str = "ingestion_rtmp";
 pub(super) const RTMP: &str = "distribution_rtmp";
 pub(super) const AGENTS: &str = "agents";
 
-/// What is asked for in RTSP.
-const URL: &str = r#"'req.payload(0,0),word(2," ")'"#;
-
-/// The key of a stream in RTSP: the whole path of the request line, without `rtsp://host/`, query and last slash.
-/// (`payload(0,0)` is all that came so far; with a length in its place the variable stays empty.)
-const RTSP_STREAM: &str = r#"req.payload(0,0),word(2," "),regsub("^[a-z]+://[^/]*/*",""),field(1,?),regsub("/+$","")"#;
-
 /// Players of one protocol: how they open sessions, and what holds these where they live.
 struct Players {
     backend: &'static str,
@@ -143,20 +136,39 @@ const PLAYERS_RULES: &str = r"
     http-check send meth GET uri /mtxfleet/leaving?page=PAGE
     http-check expect status 200";
 
+/// A server that accepts and says nothing is not well: it must answer OPTIONS, through TLS where it is spoken to so.
+const RTSP_HEALTH: &str = r#"
+    option tcp-check
+    tcp-check connect default
+    tcp-check send "OPTIONS rtsp://health/ RTSP/1.0\r\nCSeq: 1\r\n\r\n"
+    tcp-check expect string "RTSP/1.0 ""#;
+
+/// Finds the key of a stream in RTSP: the whole path of the request line, without `rtsp://host/`, query and last slash.
+/// (`payload(0,0)` is all that came so far; with a length in its place the variable stays empty.)
+///
+/// What is asked for is judged by a variable: a condition on what came so far holds a connection up for the whole delay where it does not
+/// hold.
+const RTSP_STREAM: &str = r#"
+    # Wait for the first request line; what sends none is no RTSP client.
+    tcp-request inspect-delay 3s
+    tcp-request content set-var(sess.stream) 'req.payload(0,0),word(2," "),regsub("^[a-z]+://[^/]*/*",""),field(1,?),regsub("/+$","")'
+    # A worker whose node has the stream from where the camera leaves: to any other node.
+    tcp-request content set-var(sess.url) 'req.payload(0,0),word(2," ")'
+    tcp-request content set-var(sess.stream) var(sess.url) if { var(sess.url) -m end &apart }
+    tcp-request content accept if { req.payload(0,0) -m sub " RTSP/1.0" }
+    tcp-request content reject"#;
+
 pub(super) fn ingestion(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
-    let name = INGESTION;
-    if !haproxy.rtsp_elsewhere {
-        _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}", frontend.bind);
-        rtsps(haproxy, |tls| tls.ingestion, out);
-        _ = writeln!(out, "    default_backend {name}");
-    }
-    _ = writeln!(out, "\nbackend {name}\n    mode tcp\n    balance leastconn");
-    rtsp_health(out);
-    servers(haproxy, name, &frontend.servers, Kind::Rtsp, out);
+    rtsp_frontend(haproxy, INGESTION, frontend, |tls| tls.ingestion, "", out);
+    _ = writeln!(out, "\nbackend {INGESTION}\n    mode tcp\n    balance leastconn{RTSP_HEALTH}");
+    servers(haproxy, INGESTION, &frontend.servers, Kind::Rtsp, out);
 }
 
 pub(super) fn distribution(haproxy: &Haproxy, frontends: &DistributionFrontends, out: &mut String) {
-    rtsp(haproxy, &frontends.rtsp, frontends.balance_factor, out);
+    rtsp_frontend(haproxy, RTSP, &frontends.rtsp, |tls| tls.distribution, RTSP_STREAM, out);
+    let by_stream = by_stream("sess.stream", frontends.balance_factor);
+    _ = writeln!(out, "\nbackend {RTSP}\n    mode tcp\n    {by_stream}{RTSP_HEALTH}");
+    servers(haproxy, RTSP, &frontends.rtsp.servers, Kind::Rtsp, out);
     for (frontend, players) in [(&frontends.hls, HLS_PLAYERS), (&frontends.whep, WHEP_PLAYERS)] {
         if let Some(frontend) = frontend {
             http(haproxy, frontend, &players, frontends.balance_factor, out);
@@ -203,97 +215,58 @@ fn http(haproxy: &Haproxy, frontend: &Frontend, players: &Players, balance_facto
     let Players { backend, kind, stream, opens, page, cookie, address } = players;
     // Low-latency HLS needs HTTP/2 on Apple's players.
     let tls = haproxy.tls.as_ref().map(|tls| format!(" ssl crt {} alpn h2,http/1.1", tls.certificate));
-    _ = writeln!(out, "\nfrontend to_{backend}\n    mode http\n    bind {}{}", frontend.bind, tls.unwrap_or_default());
-    _ = writeln!(out, "    use_backend {PLAYERS} if {PLAYERS_ASK}");
-    _ = writeln!(out, "    default_backend {backend}\n\nbackend {backend}\n    mode http");
-    _ = writeln!(out, "    # The client's own address. What it says of that itself counts for nothing.");
-    _ = writeln!(out, "    http-request set-header X-Forwarded-For %[src]");
-    _ = writeln!(out, "    http-request set-var(txn.stream) '{stream}'");
-    _ = writeln!(out, "    http-request set-var(txn.key) var(txn.stream)");
-    _ = writeln!(
-        out,
-        "    # A machine that is gone refuses nobody. What a node answers at once is asked of another after a second."
-    );
-    _ = writeln!(out, "    retry-on conn-failure response-timeout");
-    _ = writeln!(
-        out,
-        "    http-request set-timeout server 1s if {{ method HEAD }} or {{ req.hdr(Access-Control-Request-Method) -m found }} or {{ path_end .js }}"
-    );
-    _ = writeln!(
-        out,
-        "    # Asked by browsers before they send a login to another site. It opens nothing, and any node answers."
-    );
-    _ = writeln!(out, "    http-request allow if {{ method OPTIONS HEAD }}");
-    _ = writeln!(
-        out,
-        "    acl opens {opens}\n    acl page {page}\n    acl named url_param(mtxfleet) -m found{SPREAD}{}",
-        PAGE.replace("KIND", kind)
-    );
-    by_stream(out, "txn.key", balance_factor);
-    _ = writeln!(
-        out,
-        "    # A session lives on one server, also while that drains. Whoever opens a new one is placed anew."
-    );
-    _ = writeln!(out, "    # Who keeps no cookie is held by the session's address.{address}{RELATIVE}");
-    _ = writeln!(
-        out,
-        "    # Who keeps one, by that, for this stream only: it may watch two.{}",
-        COOKIE.replace("COOKIE", cookie)
-    );
-    _ = writeln!(
-        out,
-        "    # Also on one that counts as down: its MediaMTX may be well, and its sessions are nowhere else."
-    );
-    _ = writeln!(out, "    option persist\n    option httpchk\n    http-check send meth OPTIONS uri /");
-    _ = writeln!(out, "    http-check expect status 200-499");
+    let (bind, tls) = (frontend.bind, tls.unwrap_or_default());
+    let (shown, cookie) = (PAGE.replace("KIND", kind), COOKIE.replace("COOKIE", cookie));
+    let by_stream = by_stream("txn.key", balance_factor);
+    *out += &format!("
+frontend to_{backend}
+    mode http
+    bind {bind}{tls}
+    use_backend {PLAYERS} if {PLAYERS_ASK}
+    default_backend {backend}
+
+backend {backend}
+    mode http
+    # The client's own address. What it says of that itself counts for nothing.
+    http-request set-header X-Forwarded-For %[src]
+    http-request set-var(txn.stream) '{stream}'
+    http-request set-var(txn.key) var(txn.stream)
+    # A machine that is gone refuses nobody. What a node answers at once is asked of another after a second.
+    retry-on conn-failure response-timeout
+    http-request set-timeout server 1s if {{ method HEAD }} or {{ req.hdr(Access-Control-Request-Method) -m found }} or {{ path_end .js }}
+    # Asked by browsers before they send a login to another site. It opens nothing, and any node answers.
+    http-request allow if {{ method OPTIONS HEAD }}
+    acl opens {opens}
+    acl page {page}
+    acl named url_param(mtxfleet) -m found{SPREAD}{shown}
+    {by_stream}
+    # A session lives on one server, also while that drains. Whoever opens a new one is placed anew.
+    # Who keeps no cookie is held by the session's address.{address}{RELATIVE}
+    # Who keeps one, by that, for this stream only: it may watch two.{cookie}
+    # Also on one that counts as down: its MediaMTX may be well, and its sessions are nowhere else.
+    option persist
+    option httpchk
+    http-check send meth OPTIONS uri /
+    http-check expect status 200-499
+");
     servers(haproxy, backend, &frontend.servers, Kind::Http, out);
 }
 
-fn rtsp(haproxy: &Haproxy, frontend: &Frontend, balance_factor: u32, out: &mut String) {
+/// Unless another program serves RTSP. The same frontend takes RTSPS, at `rtsps`: what comes out of TLS is RTSP.
+fn rtsp_frontend(haproxy: &Haproxy, name: &str, frontend: &Frontend, rtsps: Rtsps, rules: &str, out: &mut String) {
     if !haproxy.rtsp_elsewhere {
-        rtsp_frontend(haproxy, frontend, out);
-    }
-    let name = RTSP;
-    _ = writeln!(out, "\nbackend {name}\n    mode tcp");
-    by_stream(out, "sess.stream", balance_factor);
-    rtsp_health(out);
-    servers(haproxy, name, &frontend.servers, Kind::Rtsp, out);
-}
-
-fn rtsp_frontend(haproxy: &Haproxy, frontend: &Frontend, out: &mut String) {
-    let name = RTSP;
-    _ = writeln!(out, "\nfrontend to_{name}\n    mode tcp\n    bind {}", frontend.bind);
-    rtsps(haproxy, |tls| tls.distribution, out);
-    _ = writeln!(out, "    # Wait for the first request line; what sends none is no RTSP client.");
-    _ = writeln!(out, "    tcp-request inspect-delay 3s");
-    _ = writeln!(out, "    tcp-request content set-var(sess.stream) '{RTSP_STREAM}'");
-    _ = writeln!(out, "    # A worker whose node has the stream from where the camera leaves: to any other node.");
-    // By a variable: a condition on what came so far holds a connection up for the whole delay where it does not hold.
-    _ = writeln!(out, "    tcp-request content set-var(sess.url) {URL}");
-    _ = writeln!(
-        out,
-        "    tcp-request content set-var(sess.stream) var(sess.url) if {{ var(sess.url) -m end &apart }}"
-    );
-    _ = writeln!(out, "    tcp-request content accept if {{ req.payload(0,0) -m sub \" RTSP/1.0\" }}");
-    _ = writeln!(out, "    tcp-request content reject");
-    _ = writeln!(out, "    default_backend {name}");
-}
-
-/// The same frontend takes it: what comes out of TLS is RTSP.
-fn rtsps(haproxy: &Haproxy, address: fn(&Tls) -> Option<SocketAddr>, out: &mut String) {
-    if let Some((tls, address)) = haproxy.tls.as_ref().and_then(|tls| Some((tls, address(tls)?))) {
-        _ = writeln!(out, "    bind {address} ssl crt {}", tls.certificate);
+        let tls = |tls: &Tls| Some(format!("\n    bind {} ssl crt {}", rtsps(tls)?, tls.certificate));
+        let (bind, tls) = (frontend.bind, haproxy.tls.as_ref().and_then(tls).unwrap_or_default());
+        _ = writeln!(
+            out,
+            "\nfrontend to_{name}\n    mode tcp\n    bind {bind}{tls}{rules}\n    default_backend {name}"
+        );
     }
 }
 
-fn by_stream(out: &mut String, variable: &str, balance_factor: u32) {
-    _ = writeln!(out, "    balance hash var({variable})\n    hash-type consistent");
-    _ = writeln!(out, "    hash-balance-factor {balance_factor}");
-}
+/// Which of the two addresses for RTSPS.
+type Rtsps = fn(&Tls) -> Option<SocketAddr>;
 
-/// A server that accepts and says nothing is not well: it must answer OPTIONS, through TLS where it is spoken to so.
-fn rtsp_health(out: &mut String) {
-    _ = writeln!(out, "    option tcp-check\n    tcp-check connect default");
-    _ = writeln!(out, r#"    tcp-check send "OPTIONS rtsp://health/ RTSP/1.0\r\nCSeq: 1\r\n\r\n""#);
-    _ = writeln!(out, r#"    tcp-check expect string "RTSP/1.0 ""#);
+fn by_stream(variable: &str, balance_factor: u32) -> String {
+    format!("balance hash var({variable})\n    hash-type consistent\n    hash-balance-factor {balance_factor}")
 }

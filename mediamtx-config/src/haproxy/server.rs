@@ -56,6 +56,7 @@ impl Haproxy {
             for (server, id) in self.with_ids(list) {
                 let Ok(address) = server.address.parse() else { continue };
                 let (name, agent, tls) = (server.name.clone(), server.agent, server.tls);
+                let is_verified = server.trusted.is_some();
                 // A command is one line, so what the agent is sent is one, too; its blanks are escaped.
                 let send = format!("{}/{backend}/{name} {HAS_WEIGHTS}", self.name).replace(' ', "\\ ");
                 let add = format!(
@@ -64,16 +65,7 @@ impl Haproxy {
                     self.defaults(kind),
                     encryption(server)
                 );
-                live.push(LiveServer {
-                    backend,
-                    name,
-                    id,
-                    address,
-                    agent,
-                    tls,
-                    is_verified: server.trusted.is_some(),
-                    add,
-                });
+                live.push(LiveServer { backend, name, id, address, agent, tls, is_verified, add });
             }
         }
         live
