@@ -77,101 +77,57 @@ impl Map {
     }
 
     pub(crate) fn document(&self) -> String {
-        let mut out = String::new();
-        self.write(&mut out, 0);
-        out
+        self.lines("")
     }
 
-    fn write(&self, out: &mut String, depth: usize) {
+    /// Each begins with `indent`.
+    fn lines(&self, indent: &str) -> String {
+        let mut out = String::new();
         for (comment, key, value) in &self.0 {
-            for line in comment.iter().flat_map(|text| text.lines()) {
-                indent(out, depth);
-                out.push_str("# ");
-                out.push_str(line);
-                out.push('\n');
-            }
-            indent(out, depth);
+            out.extend(comment.iter().flat_map(|text| text.lines()).map(|line| format!("{indent}# {line}\n")));
             let is_word = key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
                 && key.starts_with(|c: char| c.is_ascii_alphabetic());
             // Else MediaMTX would take 01 for 1, and `on` for true.
-            if is_word && matches!(read::plain(key), Yaml::Text(_)) {
-                out.push_str(key);
-            } else {
-                quote(out, key);
-            }
-            out.push(':');
-            value.write_after_key(out, depth);
+            let key = if is_word && matches!(read::plain(key), Yaml::Text(_)) { key } else { &quoted(key) };
+            out += &format!("{indent}{key}:{}", value.after_key(indent));
         }
+        out
     }
 }
 
 impl Yaml {
-    fn write_after_key(&self, out: &mut String, depth: usize) {
+    /// The rest of a line that begins with `indent`, and those that belong to it.
+    fn after_key(&self, indent: &str) -> String {
+        let deeper = format!("{indent}  ");
         match self {
-            Self::Map(map) if !map.0.is_empty() => {
-                out.push('\n');
-                map.write(out, depth + 1);
-            }
-            Self::List(items) if !items.is_empty() => {
-                out.push('\n');
-                for item in items {
-                    indent(out, depth + 1);
-                    out.push('-');
-                    item.write_item(out, depth + 1);
-                }
-            }
-            scalar => {
-                out.push(' ');
-                scalar.write_scalar(out);
-                out.push('\n');
-            }
+            Self::Null => " null\n".to_owned(),
+            Self::Bool(value) => format!(" {value}\n"),
+            Self::Number(value) => format!(" {value}\n"),
+            Self::Text(text) => format!(" {}\n", quoted(text)),
+            Self::List(items) if items.is_empty() => " []\n".to_owned(),
+            Self::List(items) => format!("\n{}", items.iter().map(|item| item.item(&deeper)).collect::<String>()),
+            Self::Map(map) if map.0.is_empty() => " {}\n".to_owned(),
+            Self::Map(map) => format!("\n{}", map.lines(&deeper)),
         }
     }
 
     /// After the `-`: a mapping begins on the same line, its later keys stand under the first.
-    fn write_item(&self, out: &mut String, depth: usize) {
-        if let Self::Map(map) = self
-            && !map.0.is_empty()
-        {
-            let mut text = String::new();
-            map.write(&mut text, depth + 1);
-            out.push(' ');
-            out.push_str(text.trim_start_matches(' '));
-        } else {
-            self.write_after_key(out, depth);
-        }
-    }
-
-    fn write_scalar(&self, out: &mut String) {
+    fn item(&self, indent: &str) -> String {
         match self {
-            Self::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
-            Self::Null => out.push_str("null"),
-            Self::Number(value) => out.push_str(value),
-            Self::Text(text) => quote(out, text),
-            Self::List(_) => out.push_str("[]"),
-            Self::Map(_) => out.push_str("{}"),
+            Self::Map(_) => format!("{indent}- {}", self.after_key(indent).trim_start()),
+            _ => format!("{indent}-{}", self.after_key(indent)),
         }
     }
-}
-
-fn indent(out: &mut String, depth: usize) {
-    out.extend(std::iter::repeat_n("  ", depth));
 }
 
 /// A JSON string, which is also a YAML double-quoted scalar (YAML 1.2, 7.3.1).
-fn quote(out: &mut String, text: &str) {
-    out.push('"');
-    for c in text.chars() {
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\t' => out.push_str("\\t"),
-            c if c.is_control() => out.push_str(&format!("\\u{:04x}", u32::from(c))),
-            c => out.push(c),
-        }
-    }
-    out.push('"');
+fn quoted(text: &str) -> String {
+    let escaped = |c: char| match c {
+        '"' | '\\' | '\n' | '\t' => c.escape_default().to_string(),
+        c if c.is_control() => format!("\\u{:04x}", u32::from(c)),
+        c => c.to_string(),
+    };
+    format!("\"{}\"", text.chars().map(escaped).collect::<String>())
 }
 
 impl From<bool> for Yaml {
