@@ -216,7 +216,8 @@ impl DistributionServer {
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
-        setting::name("node", &self.node)?;
+        // It stands in a query, which takes every character of a node's id.
+        setting::name("node", &self.node, "._-:~")?;
         setting::positive("start_timeout", self.start_timeout)?;
         setting::positive("close_after", self.close_after)?;
         let mut listeners =

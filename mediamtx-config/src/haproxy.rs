@@ -28,6 +28,9 @@ pub use server::LiveServer;
 /// percentage is taken. HAProxy's own default is 1, and a share of that, in whole numbers, is 0: out of service.
 pub const HAS_WEIGHTS: &str = "weight 100";
 
+/// What HAProxy takes in a name, beside letters and digits.
+const IN_NAMES: &str = "._-:";
+
 /// Containers may have a limit of a billion open files, for which HAProxy 2.6 would reserve memory. Newer ones bound it so, too.
 const MAX_FILES: u32 = 1 << 20;
 
@@ -234,7 +237,7 @@ impl Haproxy {
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
-        setting::name("name", &self.name)?;
+        setting::name("name", &self.name, IN_NAMES)?;
         let words = [
             ("stats_socket", &self.stats_socket),
             ("description", &self.description),
@@ -290,7 +293,7 @@ impl Haproxy {
         let Servers::List(list) = servers;
         for (index, server) in list.iter().enumerate() {
             let at = format!("{frontend}.servers[{index}]");
-            setting::name(&format!("{at}.name"), &server.name)?;
+            setting::name(&format!("{at}.name"), &server.name, IN_NAMES)?;
             setting::word(&format!("{at}.address"), &server.address)?;
             server.trusted.iter().try_for_each(|file| setting::word(&format!("{at}.trusted"), file))?;
             if list[..index].iter().any(|other| other.name == server.name) {

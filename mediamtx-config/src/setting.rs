@@ -35,13 +35,13 @@ pub(crate) fn distinct(listeners: &[(&str, SocketAddr)]) -> Result<(), InvalidSe
     Ok(())
 }
 
-/// A name that goes unquoted into a query, a backend or a cookie.
-pub(crate) fn name(setting: &str, text: &str) -> Result<(), InvalidSetting> {
-    let fits = |c: char| c.is_ascii_alphanumeric() || "._-:".contains(c);
+/// A name that goes unquoted into a query, a backend or a cookie, where `marks` may stand beside letters and digits.
+pub(crate) fn name(setting: &str, text: &str, marks: &str) -> Result<(), InvalidSetting> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || marks.contains(c);
     if !text.is_empty() && text.len() <= 128 && text.chars().all(fits) {
         return Ok(());
     }
-    invalid(setting, format!("{text:?} is no valid name; use 1 to 128 characters of A-Z a-z 0-9 . _ - :"))
+    invalid(setting, format!("{text:?} is no valid name; use 1 to 128 characters of A-Z a-z 0-9 and {marks}"))
 }
 
 /// A text that must stay one word of one line.

@@ -117,6 +117,12 @@ fn the_next_credential_may_do_what_the_present_one_may() {
     assert_eq!((permitted("next"), permitted(&fleet().password)), (2, 2), "{text}");
 }
 
+#[test]
+fn a_distribution_node_may_have_every_character_of_an_id() {
+    let text = DistributionServer::new(fleet(), "Dist_1.a-b~c", at("127.0.0.1:8700")).render().unwrap();
+    assert!(text.contains("?pull=Dist_1.a-b~c\""), "{text}");
+}
+
 /// Each of these is text that the real program would refuse, or a port that it would open to everyone.
 #[test]
 fn what_cannot_be_rendered_names_the_setting() {
