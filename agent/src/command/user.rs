@@ -116,9 +116,7 @@ impl Add {
         let (was_open, who) = change(&api, &format!("user {name} added"), add).await?;
         let fleet = api.fleet().await?;
         let mut text = format!("{name} may {}. Its password is shown this once:\n", may(&rights));
-        for (role, streams) in [(Role::Ingestion, &rights[0]), (Role::Distribution, &rights[1])] {
-            text.extend(streams.iter().map(|streams| format!("  {}\n", url(&fleet, role, &name, &secret, streams))));
-        }
+        text += &to_type_in(&fleet, &name, &secret, &rights[0], &rights[1]);
         text += &format!("{who}\n");
         if was_open {
             text += "The fleet is open: others need no login yet. `mtxfleet close` changes that.\n";
@@ -201,9 +199,7 @@ impl Password {
         let ((publishes, watches), who) = change(&api, &format!("a new password for {name}"), renew).await?;
         let fleet = api.fleet().await?;
         let mut text = format!("{name} has a new password, shown this once:\n");
-        for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
-            text.extend(streams.iter().map(|streams| format!("  {}\n", url(&fleet, role, &name, &secret, streams))));
-        }
+        text += &to_type_in(&fleet, &name, &secret, &publishes, &watches);
         if !keep.is_zero() {
             text += &format!("The old one is good until {until}.\n");
         }
@@ -265,6 +261,15 @@ pub fn new_password() -> anyhow::Result<String> {
     Ok(bytes.iter().map(|byte| char::from(LETTERS[usize::from(byte % 32)])).collect())
 }
 
+/// A URL for each stream; the password alone for who only plays recordings.
+fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String], watches: &[String]) -> String {
+    let mut text = String::new();
+    for (role, streams) in [(Role::Ingestion, publishes), (Role::Distribution, watches)] {
+        text.extend(streams.iter().map(|streams| format!("  {}\n", url(fleet, role, name, secret, streams))));
+    }
+    if text.is_empty() { format!("  {secret}\n") } else { text }
+}
+
 /// What to type in, at the first node of this role that lives.
 fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
     let alive = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
@@ -280,4 +285,18 @@ fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -
     // Neither fails: there is a host.
     _ = (url.set_username(name), url.set_password(Some(secret)));
     url.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_password_is_shown_also_to_who_only_plays_recordings() {
+        let seen_by = NodeId::new("d1").expect("valid");
+        let fleet = FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members: Vec::new() };
+        let shown = |watches: &[String]| to_type_in(&fleet, "anna", "s3cret", &[], watches);
+        assert_eq!(shown(&["gate/*".to_owned()]), "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n");
+        assert_eq!(shown(&[]), "  s3cret\n");
+    }
 }
