@@ -2,16 +2,21 @@
 //!
 //! In the library, since a future is compiled where it is polled: in the program all of them would be compiled again.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
+
+use anyhow::Context as _;
+use clap::{CommandFactory as _, Parser};
+use mtxfleet_terminal::output::{say, say_json};
 
 use crate::command::exit::Ended;
 use crate::command::{
-    agent, apply, availability, balancer, camera, check_config, close, completions, control, decisions, doorman, drain,
-    forget, hash_password, init, local_cloud, man, openapi, relay, reload, render, secret, send_logs, settings,
-    simulate, status, streams, undrain, user, user_data, workers,
+    agent, apply, availability, balancer, camera, check_config, close, control, decisions, doorman, drain, forget,
+    hash_password, init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user,
+    workers,
 };
 use crate::config::ConfigErrors;
-use clap::{CommandFactory as _, Parser};
+use crate::edge::{cloud, http, tls};
 
 /// Takes MediaMTX servers out of service without losing one video frame.
 #[derive(Debug, Parser)]
@@ -64,11 +69,24 @@ pub(crate) enum Command {
     /// Start and end nodes on this machine, as a cloud's autoscaling groups do.
     LocalCloud(local_cloud::LocalCloud),
     /// Print what AWS passed to this machine at its launch.
-    UserData(user_data::UserData),
+    // The metadata service is asked at its own address, or at `AWS_EC2_METADATA_SERVICE_ENDPOINT`; and again while it does not answer: a
+    // machine that boots may be early.
+    UserData,
     /// Print a secret of AWS Secrets Manager, as this machine's role may read it.
-    Secret(secret::Secret),
+    // What its user data must not hold. Its metadata service says which role it has, and in which region it is.
+    Secret {
+        /// Name or ARN.
+        id: String,
+    },
     /// Send this machine's journal to CloudWatch Logs, as it is written.
-    SendLogs(send_logs::SendLogs),
+    // Its stream there is named after the instance. It fails where AWS takes nothing for minutes.
+    SendLogs {
+        /// Of CloudWatch Logs; it has to be there.
+        group: String,
+        /// A file that keeps how far it has come.
+        #[arg(long)]
+        cursor: Option<PathBuf>,
+    },
     /// Check a configuration file, and say everything that is wrong with it.
     CheckConfig(check_config::CheckConfig),
     /// Show and change what is the same for all nodes.
@@ -82,12 +100,12 @@ pub(crate) enum Command {
     /// Have an agent read its configuration again.
     Reload(reload::Reload),
     /// Print what makes a shell complete commands and flags.
-    Completions(completions::Completions),
+    Completions { shell: clap_complete::Shell },
     /// Write the manual pages of all commands.
     Man(man::Man),
     /// Print the OpenAPI document of the agent's HTTP API.
     #[command(name = "openapi")]
-    OpenApi(openapi::OpenApi),
+    OpenApi,
     /// Hash a viewer's or a camera's password, for agent.toml.
     HashPassword(hash_password::HashPassword),
     /// Let viewers and cameras in while the agent is away, where MediaMTX has to ask.
@@ -101,6 +119,7 @@ pub async fn main() -> ExitCode {
 }
 
 async fn run(command: Command) -> anyhow::Result<()> {
+    tls::install_crypto();
     match command {
         Command::Init(init) => init.run(),
         Command::Invite(invite) => invite.run().await,
@@ -125,18 +144,25 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Render(render) => render.run().await,
         Command::Simulate(simulate) => simulate.run(),
         Command::LocalCloud(cloud) => cloud.run().await,
-        Command::UserData(user_data) => user_data.run().await,
-        Command::Secret(secret) => secret.run().await,
-        Command::SendLogs(logs) => logs.run().await,
+        Command::UserData => {
+            let none = "this machine was launched without user data; write it in its launch template";
+            say(cloud::user_data().await?.context(none)?)
+        }
+        Command::Secret { id } => say(cloud::secret(&id).await?),
+        Command::SendLogs { group, cursor } => cloud::send_logs(&group, cursor.as_deref()).await,
         Command::CheckConfig(check) => check.run(),
         Command::Settings(settings) => settings.run().await,
         Command::User(user) => user.run().await,
         Command::Camera(camera) => camera.run().await,
         Command::Close(close) => close.run().await,
         Command::Reload(reload) => reload.run().await,
-        Command::Completions(completions) => completions.run(Command::command()),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Command::command(), "mtxfleet", &mut script);
+            say(String::from_utf8(script)?)
+        }
         Command::Man(man) => man.run(Command::command()),
-        Command::OpenApi(openapi) => openapi.run(),
+        Command::OpenApi => say_json(&http::document()),
         Command::HashPassword(hash) => hash.run(),
         Command::Doorman(doorman) => doorman.run().await,
     }

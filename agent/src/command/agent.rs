@@ -19,7 +19,7 @@ use super::process::{LogLevel, log_by, stop_signal};
 use crate::config::Config;
 use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::systemd::Systemd;
-use crate::edge::{cloud, state_file, tls};
+use crate::edge::{cloud, state_file};
 use crate::event_loop::EventLoop;
 use crate::event_loop::edges::{Api, Edges, Files, Fleet, Server};
 use crate::node::{Node, Now};
@@ -37,11 +37,10 @@ impl Agent {
         let hangup = signal(SignalKind::hangup())?;
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
-        let log = log_by(&config);
+        let log = log_by(&config.log);
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
-        tls::install_crypto();
         let asked = on_this_machine(config, &self.config);
         let config = match Systemd::of_environment() {
             Some(systemd) => systemd.while_waiting(asked).await?,

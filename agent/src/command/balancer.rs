@@ -9,8 +9,8 @@ use mtxfleet_balancer::{Config, Frontends};
 use mtxfleet_wire::text_of;
 
 use super::player_ports::{PlayerPorts, RtmpPorts};
-use super::process::stop_signal;
-use crate::edge::{certificates, tls};
+use super::process::{log, stop_signal};
+use crate::edge::certificates;
 
 #[derive(Debug, clap::Args)]
 pub struct Balancer {
@@ -86,7 +86,6 @@ pub struct BalancerRtsp {
 impl BalancerRtsp {
     pub async fn run(self) -> anyhow::Result<()> {
         log();
-        tls::install_crypto();
         let settings = std::io::read_to_string(std::io::stdin())?;
         let settings = serde_json::from_str(&settings).context("`mtxfleet balancer` starts this")?;
         Ok(mtxfleet_balancer::rtsp::server::run(settings, &self.dir).await?)
@@ -99,16 +98,9 @@ fn token_of_node() -> Option<PathBuf> {
     files.into_iter().find(|file| std::fs::read(file).is_ok())
 }
 
-fn log() {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
-}
-
 impl Balancer {
     pub async fn run(self) -> anyhow::Result<()> {
         log();
-        tls::install_crypto();
         let stopped = stop_signal()?;
         let certificate = self.certificate.clone();
         let balancer = mtxfleet_balancer::Balancer::new(self.config()?)?;

@@ -12,7 +12,6 @@ use crate::edge::access::DoormanServer;
 use crate::edge::clock::Clock;
 use crate::edge::settings::disk;
 use crate::edge::systemd::Systemd;
-use crate::edge::tls;
 
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
@@ -30,8 +29,7 @@ impl Doorman {
     pub async fn run(self) -> anyhow::Result<()> {
         super::account::become_owner_of(&self.config)?;
         let config = Config::load(&self.config)?;
-        let set_level = log_by(&config);
-        tls::install_crypto();
+        let set_level = log_by(&config.log);
         answer(&self.config, config, set_level).await
     }
 }
@@ -93,6 +91,7 @@ mod tests {
 
     use super::*;
     use crate::edge::server_file::compose;
+    use crate::edge::tls;
 
     const USER: &str = "[[access.user]]\nname = \"a\"\npublish = [\"*\"]\n\
                         password = \"sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=\"\n";

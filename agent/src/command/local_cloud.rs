@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use mtxfleet_local_cloud::{self as local_cloud, LocalCloudSettings};
 
-use super::process::stop_signal;
-use crate::edge::tls;
+use super::process::{log, stop_signal};
 
 #[derive(Debug, clap::Args)]
 pub struct LocalCloud {
@@ -17,10 +16,7 @@ pub struct LocalCloud {
 impl LocalCloud {
     pub async fn run(self) -> anyhow::Result<()> {
         let settings = LocalCloudSettings::load(&self.config)?;
-        let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-        let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
-        tls::install_crypto();
+        log();
         local_cloud::run(settings, stop_signal()?).await
     }
 }

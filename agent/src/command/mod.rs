@@ -1,4 +1,4 @@
-//! One file per subcommand.
+//! One file per subcommand, but for those that `command_line.rs` runs by one call.
 
 mod account;
 mod adopt;
@@ -11,7 +11,6 @@ pub mod camera;
 mod changing;
 pub mod check_config;
 pub mod close;
-pub mod completions;
 pub mod control;
 pub mod decisions;
 pub mod doorman;
@@ -24,22 +23,18 @@ pub mod init;
 pub mod local_cloud;
 mod logins;
 pub mod man;
-pub mod openapi;
 mod player_ports;
 mod process;
 pub mod relay;
 pub mod reload;
 mod reloading;
 pub mod render;
-pub mod secret;
-pub mod send_logs;
 pub mod settings;
 pub mod status;
 pub mod streams;
 mod tokens;
 pub mod undrain;
 pub mod user;
-pub mod user_data;
 pub mod workers;
 
 pub use mtxfleet_policy::simulate;

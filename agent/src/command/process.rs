@@ -1,36 +1,33 @@
 //! What the programs that go on running share: their log, and how they are stopped.
 
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, fmt, reload};
 
-use crate::config::{Config, LogFormat};
+use crate::config::{Log, LogFormat};
 
 /// Changes what is logged from now on; where `RUST_LOG` says that, nothing does.
 pub(super) type LogLevel = Box<dyn Fn(&str) + Send + Sync>;
 
-pub(super) fn log_by(config: &Config) -> LogLevel {
+/// For programs that have no `agent.toml`.
+pub(super) fn log() {
+    _ = log_by(&Log { level: "info".to_owned(), format: LogFormat::Text });
+}
+
+pub(super) fn log_by(settings: &Log) -> LogLevel {
     let of_environment = EnvFilter::try_from_default_env().ok();
     let is_fixed = of_environment.is_some();
-    let filter = of_environment.unwrap_or_else(|| EnvFilter::new(&config.log.level));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let replace: Box<dyn Fn(EnvFilter) -> bool + Send + Sync> = match config.log.format {
-        LogFormat::Json => {
-            let log = log.json().with_filter_reloading();
-            let handle = log.reload_handle();
-            log.init();
-            Box::new(move |filter| handle.reload(filter).is_ok())
-        }
-        LogFormat::Text => {
-            let log = log.with_ansi(false).with_filter_reloading();
-            let handle = log.reload_handle();
-            log.init();
-            Box::new(move |filter| handle.reload(filter).is_ok())
-        }
-    };
+    let (filter, handle) = reload::Layer::new(of_environment.unwrap_or_else(|| EnvFilter::new(&settings.level)));
+    let log = tracing_subscriber::registry().with(filter);
+    let lines = fmt::layer().with_writer(std::io::stderr);
+    match settings.format {
+        LogFormat::Json => log.with(lines.json()).init(),
+        LogFormat::Text => log.with(lines.with_ansi(false)).init(),
+    }
     Box::new(move |level| {
         if is_fixed {
             tracing::info!("RUST_LOG says what is logged, and not log.level");
-        } else if !replace(EnvFilter::new(level)) {
+        } else if handle.reload(EnvFilter::new(level)).is_err() {
             tracing::warn!("log.level is not changed: the log is gone");
         }
     })

@@ -7,8 +7,7 @@ use anyhow::Context as _;
 use mtxfleet_ai_client::{StreamConfig, Trust, Via};
 use mtxfleet_relay::{RelayConfig, StreamStatus};
 
-use super::process::stop_signal;
-use crate::edge::tls;
+use super::process::{log, stop_signal};
 
 /// How often what every reader got is logged, while there are any.
 const TELL_EVERY: Duration = Duration::from_secs(60);
@@ -73,10 +72,7 @@ pub struct Relay {
 
 impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
-        let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-        let filter = filter.unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
-        tls::install_crypto();
+        log();
         let mut stopped = std::pin::pin!(stop_signal()?);
         let relay = mtxfleet_relay::Relay::start(self.config()).await.context("the relay cannot start")?;
         tracing::info!("streams are at rtsp://{}/STREAM", relay.address());
