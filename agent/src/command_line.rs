@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 use mtxfleet_terminal::output::{say, say_json};
 
+use crate::command::api::{Listing, OfNode};
 use crate::command::exit::Ended;
 use crate::command::{
     agent, apply, availability, balancer, camera, check_config, close, control, decisions, doorman, drain, forget,
@@ -31,29 +32,29 @@ pub(crate) enum Command {
     /// Take a node out of service, in five phases.
     Drain(drain::Drain),
     /// Cancel a drain, or bring a drained node back.
-    Undrain(undrain::Undrain),
+    Undrain(OfNode),
     /// Change settings of MediaMTX that wait until nobody is connected: drain each node, and bring it back.
     Apply(apply::Apply),
     /// Show the fleet.
     Status(status::Status),
     /// Show every stream and who reads it where.
-    Streams(streams::Streams),
+    Streams(Listing),
     /// Show what AI workers say of themselves: moves, losses, how far they are behind.
-    Workers(workers::Workers),
+    Workers(Listing),
     /// Show what the orchestrators decided, and why; also why nothing is done.
     Decisions(decisions::Decisions),
     /// Let a role's orchestrator decide and do nothing, until it is resumed.
     Pause(control::Pause),
     /// Let a role's orchestrator act again.
-    Resume(control::Resume),
+    Resume(control::Pause),
     /// Replace all machines of a role, one at a time, each drained before: for a new image.
     Renew(control::Renew),
     /// Keep a node: no plan drains it.
-    Protect(control::Protect),
+    Protect(OfNode),
     /// Let plans drain a node again.
-    Unprotect(control::Unprotect),
+    Unprotect(OfNode),
     /// Show how available clusters, nodes and streams were, over a day, a week and a month.
-    Availability(availability::Availability),
+    Availability(Listing),
     /// Miss a camera, or a load balancer, no more that was removed for good.
     Forget(forget::Forget),
     /// Serve streams locally, over URLs that never break, to programs that know nothing of the fleet.
@@ -98,7 +99,7 @@ pub(crate) enum Command {
     /// Let nobody in any more without a login.
     Close(close::Close),
     /// Have an agent read its configuration again.
-    Reload(reload::Reload),
+    Reload(OfNode),
     /// Print what makes a shell complete commands and flags.
     Completions { shell: clap_complete::Shell },
     /// Write the manual pages of all commands.
@@ -125,18 +126,18 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Invite(invite) => invite.run().await,
         Command::Agent(agent) => agent.run().await,
         Command::Drain(drain) => drain.run().await,
-        Command::Undrain(undrain) => undrain.run().await,
+        Command::Undrain(flags) => undrain::run(flags).await,
         Command::Apply(apply) => apply.run().await,
         Command::Status(status) => status.run().await,
-        Command::Streams(streams) => streams.run().await,
-        Command::Workers(workers) => workers.run().await,
+        Command::Streams(flags) => streams::run(flags).await,
+        Command::Workers(flags) => workers::run(flags).await,
         Command::Decisions(decisions) => decisions.run().await,
-        Command::Pause(pause) => pause.run().await,
-        Command::Resume(resume) => resume.run().await,
+        Command::Pause(pause) => pause.run(true).await,
+        Command::Resume(pause) => pause.run(false).await,
         Command::Renew(renew) => renew.run().await,
-        Command::Protect(protect) => protect.run().await,
-        Command::Unprotect(unprotect) => unprotect.run().await,
-        Command::Availability(availability) => availability.run().await,
+        Command::Protect(flags) => control::protect(flags, true).await,
+        Command::Unprotect(flags) => control::protect(flags, false).await,
+        Command::Availability(flags) => availability::run(flags).await,
         Command::Forget(forget) => forget.run().await,
         Command::Relay(relay) => relay.run().await,
         Command::Balancer(balancer) => balancer.run().await,
@@ -155,7 +156,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::User(user) => user.run().await,
         Command::Camera(camera) => camera.run().await,
         Command::Close(close) => close.run().await,
-        Command::Reload(reload) => reload.run().await,
+        Command::Reload(flags) => reload::run(flags).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Command::command(), "mtxfleet", &mut script);

@@ -5,16 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use mtxfleet_wire::{
-    AvailabilityView, Control, ControlOrder, DecisionView, DrainOrder, DrainRefusal, DrainView, FleetView, ForgetOrder,
-    Forgotten, HealthView, LoadReport, MemberView, NodeId, OrchestratorView, OrderedBy, ReloadView, Renewal,
-    RenewalOrder, Role, SettingsOrder, SettingsVersion, SettingsView, StrangerView, StreamView, WorkersView, text_of,
+    DrainOrder, DrainRefusal, DrainView, FleetView, HealthView, LoadReport, MemberView, NodeId, OrderedBy, ReloadView,
+    SettingsOrder, SettingsVersion, SettingsView, WorkersView, text_of,
 };
 use reqwest::header::{AUTHORIZATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::error::Elapsed;
 
 use super::exit::Exit;
 use super::init::local;
+
+/// Between two looks at what is waited for.
+pub const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Which agent to ask, and how to prove that one may change something.
 #[derive(Debug, Clone, clap::Args)]
@@ -25,6 +29,35 @@ pub struct Access {
     /// File that holds the agents' `http.token`; or set MTXFLEET_TOKEN [default: that of this machine's agent, for it].
     #[arg(long)]
     pub token_file: Option<PathBuf>,
+}
+
+/// Flags of a command that shows a table.
+#[derive(Debug, clap::Args)]
+pub struct Listing {
+    #[command(flatten)]
+    pub access: Access,
+    /// The API's JSON instead of a table.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Flags of a command that orders something of one node.
+#[derive(Debug, clap::Args)]
+pub struct OfNode {
+    /// The node; without it, the one whose agent is asked.
+    pub node: Option<NodeId>,
+    /// The API's JSON instead of words.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub access: Access,
+}
+
+impl OfNode {
+    /// That node's own.
+    pub async fn agent(&self) -> anyhow::Result<Api> {
+        Api::new(&self.access)?.of_node(self.node.as_ref()).await
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -85,25 +118,9 @@ impl Api {
         self.get("/v1/health").await
     }
 
-    /// # Errors
-    /// No agent answers, or with an error.
-    pub async fn availability(&self) -> anyhow::Result<AvailabilityView> {
-        self.get("/v1/availability").await
-    }
-
-    pub async fn streams(&self) -> anyhow::Result<Vec<StreamView>> {
-        self.get("/v1/streams").await
-    }
-
-    /// # Errors
-    /// No agent answers, or the one asked cannot read the registry.
-    pub async fn workers(&self) -> anyhow::Result<WorkersView> {
-        self.get("/v1/workers").await
-    }
-
     /// None where that cannot be told.
     pub async fn balancers(&self) -> Vec<mtxfleet_wire::BalancerRecord> {
-        self.workers().await.map(|view| view.balancers).unwrap_or_default()
+        self.get::<WorkersView>("/v1/workers").await.map(|view| view.balancers).unwrap_or_default()
     }
 
     /// `None`: there was no drain since the agent started.
@@ -130,39 +147,12 @@ impl Api {
         changed(self.authorised(self.client.delete(self.url("/v1/drain"))).await?).await
     }
 
-    pub async fn orchestrators(&self) -> anyhow::Result<Vec<OrchestratorView>> {
-        self.get("/v1/orchestrators").await
-    }
-
-    /// Of this role, or of both; the newest last.
-    pub async fn decisions(&self, role: Option<Role>) -> anyhow::Result<Vec<DecisionView>> {
-        let query = role.map_or_else(String::new, |role| format!("?role={role}"));
-        self.get(&format!("/v1/decisions{query}")).await
-    }
-
-    /// Pauses a role, or resumes it.
-    pub async fn order_pause(&self, order: &ControlOrder, paused: bool) -> anyhow::Result<Control> {
-        let path = if paused { "/v1/pause" } else { "/v1/resume" };
-        read(self.authorised(self.client.post(self.url(path)).json(order)).await?).await
-    }
-
-    /// Has all machines of a role replaced, or no more of them.
-    pub async fn order_renewal(&self, order: &RenewalOrder) -> anyhow::Result<Renewal> {
-        read(self.authorised(self.client.post(self.url("/v1/renew")).json(order)).await?).await
-    }
-
     /// Has the agent read its configuration again.
     ///
     /// # Errors
     /// All that is wrong with the file: then nothing has changed.
     pub async fn order_reload(&self) -> anyhow::Result<ReloadView> {
-        read(self.authorised(self.client.post(self.url("/v1/reload"))).await?).await
-    }
-
-    /// Keeps the node whose agent this is, or no longer.
-    pub async fn order_protect(&self, protected: bool) -> anyhow::Result<MemberView> {
-        let method = if protected { Method::POST } else { Method::DELETE };
-        read(self.authorised(self.client.request(method, self.url("/v1/protect"))).await?).await
+        self.with_token(Method::POST, "/v1/reload").await
     }
 
     /// The same access to the agent of another node; `None`: the agent that is asked.
@@ -191,11 +181,6 @@ impl Api {
         Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
     }
 
-    /// Has the agent that is asked miss a camera no more.
-    pub async fn order_forget(&self, order: &ForgetOrder) -> anyhow::Result<Forgotten> {
-        read(self.authorised(self.client.post(self.url("/v1/forget")).json(order)).await?).await
-    }
-
     /// The fleet's settings: the newest, or this version.
     ///
     /// # Errors
@@ -205,14 +190,9 @@ impl Api {
         read(self.authorised(self.client.get(self.url("/v1/settings")).query(&query)).await?).await
     }
 
-    /// Who is connected to the node whose agent this is, and has no login.
-    pub async fn strangers(&self) -> anyhow::Result<Vec<StrangerView>> {
-        read(self.authorised(self.client.get(self.url("/v1/strangers"))).await?).await
-    }
-
     /// The newest first.
     pub async fn settings_history(&self) -> anyhow::Result<Vec<SettingsVersion>> {
-        read(self.authorised(self.client.get(self.url("/v1/settings/history"))).await?).await
+        self.with_token(Method::GET, "/v1/settings/history").await
     }
 
     /// `None`: others have changed them meanwhile.
@@ -231,8 +211,19 @@ impl Api {
         }
     }
 
-    async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+    /// What anybody may ask.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         read(self.send(self.client.get(self.url(path))).await?).await
+    }
+
+    /// What only the operator may ask, or orders without more words.
+    pub async fn with_token<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
+        read(self.authorised(self.client.request(method, self.url(path))).await?).await
+    }
+
+    /// Orders something, and gives what came of it.
+    pub async fn order<T: DeserializeOwned>(&self, path: &str, order: &impl Serialize) -> anyhow::Result<T> {
+        read(self.authorised(self.client.post(self.url(path)).json(order)).await?).await
     }
 
     async fn authorised(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Response> {
@@ -278,6 +269,19 @@ impl Api {
     }
 }
 
+/// Looks until something is found, `within` this time.
+pub async fn wait_for<T>(within: Duration, look: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
+    let looks = async {
+        loop {
+            match look().await {
+                Some(found) => return found,
+                None => tokio::time::sleep(LOOK_EVERY).await,
+            }
+        }
+    };
+    tokio::time::timeout(within, looks).await
+}
+
 /// `certificate`: by which the fleet knows the agent.
 fn client(certificate: Option<String>) -> reqwest::Result<reqwest::Client> {
     // An answer to an order may take as long as the registry's admission.
@@ -314,7 +318,7 @@ async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_wire::{Liveness, NodeFacts, UnixMillis};
+    use mtxfleet_wire::{Liveness, NodeFacts, Role, UnixMillis};
 
     use super::*;
 

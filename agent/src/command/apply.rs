@@ -14,14 +14,13 @@ use mtxfleet_wire::{
     OrderedBy, ServerHealth,
 };
 
-use super::api::{Access, Api};
+use super::api::{Access, Api, LOOK_EVERY, wait_for};
 use super::drain::{join, refused, watch};
 use super::output::say;
 use super::undrain::wait_back;
 
 const REASON: &str = "mtxfleet apply";
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// An agent looks every 2 s whether it may write, and another MediaMTX tries the file first.
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -111,8 +110,9 @@ impl Apply {
             self.say(left_alone(agent, node).await)?;
             return Ok(load.waiting_settings > 0);
         }
-        let serves = |load: &LoadReport| load.server == ServerHealth::Up;
-        wait_until(agent, |load| load.waiting_settings == 0 && serves(load)).await.with_context(|| {
+        let is_done = |load: &LoadReport| load.waiting_settings == 0 && load.server == ServerHealth::Up;
+        let done = wait_for(DONE_WITHIN, async || agent.load().await.ok().filter(is_done)).await;
+        done.with_context(|| format!("in vain for {DONE_WITHIN:?}")).with_context(|| {
             format!("{node} stays drained, since its MediaMTX has not taken its settings; `mtxfleet status` says why")
         })?;
         if let Err(refusal) = agent.order_undrain().await? {
@@ -149,15 +149,6 @@ async fn left_alone(agent: &Api, node: &NodeId) -> String {
 /// An agent of a release before does not say who ordered a drain: there the reason has to tell.
 fn is_own(record: &DrainRecord) -> bool {
     record.ordered_by.map_or(record.reason == REASON, |by| by == OrderedBy::Apply)
-}
-
-async fn wait_until(agent: &Api, is_so: impl Fn(&LoadReport) -> bool) -> anyhow::Result<()> {
-    let look = async {
-        while !agent.load().await.is_ok_and(|load| is_so(&load)) {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
-    };
-    tokio::time::timeout(DONE_WITHIN, look).await.with_context(|| format!("in vain for {DONE_WITHIN:?}"))
 }
 
 #[cfg(test)]

@@ -1,45 +1,34 @@
 //! `mtxfleet availability`: how available clusters, nodes and streams were, as one agent saw it.
 
-use mtxfleet_wire::{Availability as Seconds, Subject, UnixMillis};
+use mtxfleet_wire::{Availability as Seconds, AvailabilityView, Subject, UnixMillis};
 
-use super::api::{Access, Api};
-use super::output::say;
+use super::api::{Api, Listing};
+use super::output::{say, say_json};
 use super::table::Table;
 
-#[derive(Debug, clap::Args)]
-pub struct Availability {
-    #[command(flatten)]
-    access: Access,
-    /// The API's JSON instead of a table.
-    #[arg(long)]
-    json: bool,
-}
-
-impl Availability {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let view = Api::new(&self.access)?.availability().await?;
-        if self.json {
-            return say(serde_json::to_string_pretty(&view)? + "\n");
-        }
-        let mut table = Table::new(&["WHAT", "NAME", "DAY", "WEEK", "MONTH", "DOWN (MONTH)", "UP FOR"]);
-        for line in view.lines {
-            let (what, name) = match &line.of {
-                Subject::Cluster(role) => ("cluster", role.to_string()),
-                Subject::Node(name) => ("node", name.clone()),
-                Subject::Stream(name) => ("stream", name.clone()),
-            };
-            table.row(vec![
-                what.to_owned(),
-                name,
-                percent(line.day),
-                percent(line.week),
-                percent(line.month),
-                span(line.month.watched_seconds - line.month.available_seconds.min(line.month.watched_seconds)),
-                line.up_since.map_or_else(|| "down".to_owned(), |since| up_for(view.at, since)),
-            ]);
-        }
-        say(table)
+pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
+    let view: AvailabilityView = Api::new(&access)?.get("/v1/availability").await?;
+    if json {
+        return say_json(&view);
     }
+    let mut table = Table::new(&["WHAT", "NAME", "DAY", "WEEK", "MONTH", "DOWN (MONTH)", "UP FOR"]);
+    for line in view.lines {
+        let (what, name) = match &line.of {
+            Subject::Cluster(role) => ("cluster", role.to_string()),
+            Subject::Node(name) => ("node", name.clone()),
+            Subject::Stream(name) => ("stream", name.clone()),
+        };
+        table.row(vec![
+            what.to_owned(),
+            name,
+            percent(line.day),
+            percent(line.week),
+            percent(line.month),
+            span(line.month.watched_seconds - line.month.available_seconds.min(line.month.watched_seconds)),
+            line.up_since.map_or_else(|| "down".to_owned(), |since| up_for(view.at, since)),
+        ]);
+    }
+    say(table)
 }
 
 /// Rounded down: 100 % is said only of what was never away.

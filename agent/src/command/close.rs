@@ -3,6 +3,7 @@
 use std::io::{IsTerminal as _, Write as _};
 
 use mtxfleet_wire::{Liveness, SettingsView, StrangerView};
+use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
 use super::api::{Access, Api};
@@ -57,7 +58,8 @@ async fn strangers(api: &Api) -> anyhow::Result<Vec<(String, StrangerView)>> {
     let fleet = api.fleet().await?;
     let mut all = Vec::new();
     for member in fleet.members.iter().filter(|member| member.liveness == Liveness::Alive) {
-        let here = api.within(&fleet, &member.node)?.strangers().await?;
+        let here: Vec<StrangerView> =
+            api.within(&fleet, &member.node)?.with_token(Method::GET, "/v1/strangers").await?;
         all.extend(here.into_iter().map(|stranger| (member.node.to_string(), stranger)));
     }
     Ok(all)

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use clap::builder::PossibleValuesParser;
-use mtxfleet_wire::{ControlOrder, FleetView, ImageId, NodeId, RenewalOrder, RenewalStep, Role};
+use mtxfleet_wire::{Control, ControlOrder, FleetView, ImageId, MemberView, Renewal, RenewalOrder, RenewalStep, Role};
+use reqwest::Method;
 
-use super::api::{Access, Api};
+use super::api::{Access, Api, OfNode};
 use super::output::{say, say_json, tell};
 
 /// `ingestion` or `distribution`, as an argument.
@@ -32,37 +33,18 @@ pub struct Pause {
     access: Access,
 }
 
-#[derive(Debug, clap::Args)]
-pub struct Resume {
-    #[arg(value_parser = role())]
-    role: Role,
-    /// For the record.
-    #[arg(long, default_value = "")]
-    reason: String,
-    /// The API's JSON instead of words.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
 impl Pause {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let order = ControlOrder { role: self.role, why: self.reason };
-        let control = Api::new(&self.access)?.order_pause(&order, true).await?;
-        let role = control.role;
-        let words = format!(
-            "{role} is paused: nothing is begun or cancelled, drains under way go on; `mtxfleet resume {role}` ends it\n"
-        );
+    /// Pauses a role, or resumes it.
+    pub async fn run(self, paused: bool) -> anyhow::Result<()> {
+        let (role, path) = (self.role, if paused { "/v1/pause" } else { "/v1/resume" });
+        let control: Control = Api::new(&self.access)?.order(path, &ControlOrder { role, why: self.reason }).await?;
+        let words = match paused {
+            true => format!(
+                "{role} is paused: nothing is begun or cancelled, drains under way go on; `mtxfleet resume {role}` ends it\n"
+            ),
+            false => format!("{role} is orchestrated again\n"),
+        };
         tell(self.json, &control, words)
-    }
-}
-
-impl Resume {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let order = ControlOrder { role: self.role, why: self.reason };
-        let control = Api::new(&self.access)?.order_pause(&order, false).await?;
-        tell(self.json, &control, format!("{} is orchestrated again\n", control.role))
     }
 }
 
@@ -107,7 +89,7 @@ impl Renew {
         let mut orders = BTreeMap::new();
         for role in roles {
             let order = RenewalOrder { role, step, image: self.image.clone(), why: self.reason.clone() };
-            orders.insert(role, api.order_renewal(&order).await?);
+            orders.insert(role, api.order::<Renewal>("/v1/renew", &order).await?);
         }
         if self.json {
             return match self.role {
@@ -136,39 +118,12 @@ fn launched(fleet: &FleetView) -> BTreeSet<Role> {
     facts.filter(|facts| facts.instance.is_some()).map(|facts| facts.role).collect()
 }
 
-#[derive(Debug, clap::Args)]
-pub struct Protect {
-    /// The node; without it, the one whose agent is asked.
-    node: Option<NodeId>,
-    /// The API's JSON instead of words.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct Unprotect {
-    /// The node; without it, the one whose agent is asked.
-    node: Option<NodeId>,
-    /// The API's JSON instead of words.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-impl Protect {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let view = Api::new(&self.access)?.of_node(self.node.as_ref()).await?.order_protect(true).await?;
-        let words = format!("{} is protected: no plan drains it; an operator still can\n", view.node);
-        tell(self.json, &view, words)
-    }
-}
-
-impl Unprotect {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let view = Api::new(&self.access)?.of_node(self.node.as_ref()).await?.order_protect(false).await?;
-        tell(self.json, &view, format!("{} is no longer protected\n", view.node))
-    }
+/// Keeps a node, or no longer.
+pub async fn protect(flags: OfNode, protected: bool) -> anyhow::Result<()> {
+    let (method, words) = match protected {
+        true => (Method::POST, "is protected: no plan drains it; an operator still can"),
+        false => (Method::DELETE, "is no longer protected"),
+    };
+    let view: MemberView = flags.agent().await?.with_token(method, "/v1/protect").await?;
+    tell(flags.json, &view, format!("{} {words}\n", view.node))
 }

@@ -8,7 +8,7 @@ use mtxfleet_wire::{
 };
 
 use super::api::{Access, Api};
-use super::output::say;
+use super::output::{say, say_json};
 use super::table::Table;
 
 /// Between two looks of `--follow`.
@@ -44,13 +44,9 @@ impl Decisions {
         let api = Api::new(&self.access)?;
         let (orchestrators, shown) = self.look(&api).await?;
         if self.json && !self.follow {
-            return say(serde_json::to_string_pretty(&shown)? + "\n");
+            return say_json(&shown);
         }
-        if self.json {
-            self.say_each(&shown)?;
-        } else {
-            say(render(&orchestrators, &shown))?;
-        }
+        say(if self.json { lines(&shown)? } else { render(&orchestrators, &shown) })?;
         if self.follow { self.go_on(&api, &shown).await } else { Ok(()) }
     }
 
@@ -60,42 +56,41 @@ impl Decisions {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             // An agent that is restarted is there again in a moment.
-            let Ok((_, decisions)) = self.look(api).await else { continue };
-            let new: Vec<DecisionView> = decisions.iter().filter(|view| !known.contains(&key(view))).cloned().collect();
+            let Ok((_, mut new)) = self.look(api).await else { continue };
+            new.retain(|view| !known.contains(&key(view)));
             known.extend(new.iter().map(key));
-            if self.json {
-                self.say_each(&new)?;
-            } else if !new.is_empty() {
-                say(table(&new, false))?;
+            if !new.is_empty() {
+                say(if self.json { lines(&new)? } else { table(&new, false) })?;
             }
         }
     }
 
-    fn say_each(&self, decisions: &[DecisionView]) -> anyhow::Result<()> {
-        decisions.iter().try_for_each(|view| say(serde_json::to_string(view)? + "\n"))
-    }
-
     /// An orchestrator knows more of its own decisions than the others do, so it is asked itself where it answers.
     async fn look(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<DecisionView>)> {
-        let mut orchestrators = api.orchestrators().await?;
+        let mut orchestrators: Vec<OrchestratorView> = api.get("/v1/orchestrators").await?;
         orchestrators.retain(|view| self.role.is_none_or(|role| role == view.role));
         let mut all = Vec::new();
         for view in &orchestrators {
-            let mut of_role = None;
-            if let Some(leader) = view.leader.as_ref().filter(|_| view.standing != StandingView::Acting)
-                && let Ok(its_own) = api.of_node(Some(leader)).await
-            {
-                of_role = its_own.decisions(Some(view.role)).await.ok();
-            }
-            let mut of_role = match of_role {
+            // The newest last.
+            let path = format!("/v1/decisions?role={}", view.role);
+            let of_leader = async {
+                let leader = view.leader.as_ref().filter(|_| view.standing != StandingView::Acting)?;
+                api.of_node(Some(leader)).await.ok()?.get(&path).await.ok()
+            };
+            let mut of_role: Vec<DecisionView> = match of_leader.await {
                 Some(decisions) => decisions,
-                None => api.decisions(Some(view.role)).await?,
+                None => api.get(&path).await?,
             };
             all.extend(of_role.drain(of_role.len().saturating_sub(self.last)..));
         }
         all.sort_by_key(|view| view.last);
         Ok((orchestrators, all))
     }
+}
+
+/// JSON, one a line.
+fn lines(decisions: &[DecisionView]) -> serde_json::Result<String> {
+    decisions.iter().map(|view| Ok(serde_json::to_string(view)? + "\n")).collect()
 }
 
 fn render(orchestrators: &[OrchestratorView], decisions: &[DecisionView]) -> String {

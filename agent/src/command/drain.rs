@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::Context as _;
 use mtxfleet_wire::{
     CameraEnd, CameraOutcome, CameraSource, DrainId, DrainOrder, DrainOutcome, DrainOutlook, DrainRecord, DrainRefusal,
     DrainView, LegEnd, MoveReason, NodeId, Phase,
 };
 
-use super::api::{Access, Api};
+use super::api::{Access, Api, LOOK_EVERY, wait_for};
 use super::exit::Exit;
-use super::output::{say, say_json};
+use super::output::{say, say_json, tell};
 use crate::config::units;
 
-/// Between two looks at a drain that is waited for.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Looks between two lines that differ in figures only: 5 s.
 const FIGURES_EVERY: u32 = 20;
 /// An agent that is restarted in a drain is waited for this long.
@@ -68,19 +66,14 @@ impl Drain {
             }
             Err(refusal) => return refused("not drained", &refusal, self.json),
         };
-        if self.wait {
-            if !self.json {
-                say(format!("drain {} of {} {what}\n", view.drain, view.node))?;
-            }
-            return watch(&node, view, self.json).await;
+        let begun = format!("drain {} of {} {what}\n", view.drain, view.node);
+        if !self.wait {
+            return tell(self.json, &view, view.outlook.as_ref().map_or(begun, |outlook| foretell(&view, outlook)));
         }
-        if self.json {
-            return say_json(&view);
+        if !self.json {
+            say(begun)?;
         }
-        match &view.outlook {
-            Some(outlook) => say(foretell(&view, outlook)),
-            None => say(format!("drain {} of {} {what}\n", view.drain, view.node)),
-        }
+        watch(&node, view, self.json).await
     }
 }
 
@@ -147,29 +140,15 @@ pub(super) async fn watch(node: &Api, mut view: DrainView, json: bool) -> anyhow
             shown.show(&view)?;
         }
         if let Some(record) = &view.record {
-            if json {
-                say_json(record)?
-            } else {
-                say(summary(record))?
-            }
+            tell(json, record, summary(record))?;
             let is_drained = record.outcome == DrainOutcome::Completed;
             return if is_drained { Ok(()) } else { Err(Exit::Refused.with("the drain was cancelled")) };
         }
         tokio::time::sleep(LOOK_EVERY).await;
-        let look_again = async {
-            loop {
-                match node.drain().await {
-                    Ok(Some(next)) if next.drain == id => return next,
-                    _ => tokio::time::sleep(LOOK_EVERY).await,
-                }
-            }
-        };
-        view = match tokio::time::timeout(AGENT_AWAY, look_again).await {
-            Ok(next) => next,
-            Err(_) => {
-                bail!("the agent has not said anything of drain {id} for {AGENT_AWAY:?}; look with `mtxfleet status`")
-            }
-        };
+        let look_again = async || node.drain().await.ok()?.filter(|next| next.drain == id);
+        view = wait_for(AGENT_AWAY, look_again).await.ok().with_context(|| {
+            format!("the agent has not said anything of drain {id} for {AGENT_AWAY:?}; look with `mtxfleet status`")
+        })?;
     }
 }
 

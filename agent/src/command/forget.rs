@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use futures::future::join_all;
-use mtxfleet_wire::{ForgetOrder, Liveness, NodeId, StreamName};
+use mtxfleet_wire::{ForgetOrder, Forgotten, Liveness, NodeId, StreamName};
 
 use super::api::{Access, Api};
 use super::exit::{self, Exit};
@@ -27,10 +27,7 @@ impl Forget {
         let api = Api::new(&self.access)?;
         let fleet = api.fleet().await?;
         let order = ForgetOrder { stream: self.name };
-        let ask = async |node: &NodeId| match api.within(&fleet, node) {
-            Ok(agent) => agent.order_forget(&order).await,
-            Err(unknown) => Err(unknown),
-        };
+        let ask = async |node: &NodeId| api.within(&fleet, node)?.order::<Forgotten>("/v1/forget", &order).await;
         let alive = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
         let nodes: Vec<&NodeId> = alive.map(|member| &member.node).collect();
         let answers = join_all(nodes.iter().map(|node| ask(node))).await;

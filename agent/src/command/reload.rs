@@ -3,41 +3,24 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mtxfleet_wire::{NodeId, ReloadView};
+use mtxfleet_wire::ReloadView;
 
-use super::api::{Access, Api};
+use super::api::{OfNode, wait_for};
 use super::output::tell;
 
 const BACK_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What has changed is in force at once, but for who the node is and where it listens. A file with an error changes nothing.
-#[derive(Debug, clap::Args)]
-pub struct Reload {
-    /// The node; without it, the one whose agent is asked.
-    node: Option<NodeId>,
-    /// The API's JSON instead of words.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-impl Reload {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let agent = Api::new(&self.access)?.of_node(self.node.as_ref()).await?;
-        let before = agent.started().await?;
-        let view = agent.order_reload().await?;
-        let back = async {
-            while !view.starts_anew.is_empty() && !agent.started().await.is_ok_and(|now| now.is_some() && now != before)
-            {
-                tokio::time::sleep(LOOK_EVERY).await;
-            }
-        };
+pub async fn run(flags: OfNode) -> anyhow::Result<()> {
+    let agent = flags.agent().await?;
+    let before = agent.started().await?;
+    let view = agent.order_reload().await?;
+    if !view.starts_anew.is_empty() {
+        let back = async || agent.started().await.ok()?.filter(|now| Some(*now) != before);
         let is_away = || format!("the agent of {} started anew, and is not back; its log says why", view.node);
-        tokio::time::timeout(BACK_WITHIN, back).await.with_context(is_away)?;
-        tell(self.json, &view, words(&view))
+        wait_for(BACK_WITHIN, back).await.with_context(is_away)?;
     }
+    tell(flags.json, &view, words(&view))
 }
 
 fn words(view: &ReloadView) -> String {
@@ -51,6 +34,8 @@ fn words(view: &ReloadView) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mtxfleet_wire::NodeId;
+
     use super::*;
 
     #[test]

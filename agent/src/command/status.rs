@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, HealthView, Liveness, MemberView, ServerHealth, Severity, Through};
 
-use super::api::{Access, Api};
+use super::api::{Api, Listing};
 use super::exit::Exit;
 use super::health;
-use super::output::{again, say};
+use super::output::{again, say, say_json, tell};
 use super::table::{Table, known};
 
 /// Between two pictures of `--watch`.
@@ -16,10 +16,7 @@ const EVERY: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 pub struct Status {
     #[command(flatten)]
-    access: Access,
-    /// The API's JSON instead of a table.
-    #[arg(long)]
-    json: bool,
+    listing: Listing,
     /// The verdict alone: exit 0 when all is well, 4 with a warning, 5 when something is critical.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
@@ -30,12 +27,12 @@ pub struct Status {
 
 impl Status {
     pub async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
+        let api = Api::new(&self.listing.access)?;
         if self.check {
-            return check(&api.health().await?, self.json);
+            return check(&api.health().await?, self.listing.json);
         }
-        if self.json {
-            return say(serde_json::to_string_pretty(&api.fleet().await?)? + "\n");
+        if self.listing.json {
+            return say_json(&api.fleet().await?);
         }
         if !self.watch {
             return say(look(&api).await?);
@@ -54,7 +51,7 @@ async fn watch(api: &Api, every: Duration) -> anyhow::Result<()> {
 }
 
 fn check(health: &HealthView, json: bool) -> anyhow::Result<()> {
-    say(if json { serde_json::to_string_pretty(health)? + "\n" } else { health::render(health) })?;
+    tell(json, health, health::render(health))?;
     match health.severity() {
         Severity::Critical => Err(Exit::Critical.with("")),
         Severity::Warning => Err(Exit::Warning.with("")),
@@ -135,6 +132,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::command::api::Access;
 
     async fn agent(router: Router) -> Api {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -4,38 +4,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::join_all;
-use mtxfleet_wire::{FleetView, Liveness, MemberView, NodeId, NodeState};
+use mtxfleet_wire::{Liveness, MemberView, NodeId, NodeState};
 
-use super::api::{Access, Api};
+use super::api::{Api, OfNode, wait_for};
 use super::drain::refused;
 use super::output::tell;
-
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Others hear of it within a second. Its MediaMTX may only be starting.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
-#[derive(Debug, clap::Args)]
-pub struct Undrain {
-    /// The node; without it, the one whose agent is asked.
-    node: Option<NodeId>,
-    /// The API's JSON instead of words.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-impl Undrain {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let node = Api::new(&self.access)?.of_node(self.node.as_ref()).await?;
-        match node.order_undrain().await? {
-            Ok(view) => {
-                wait_back(&node, &view.node).await?;
-                tell(self.json, &view, format!("{} is back in service\n", view.node))
-            }
-            Err(refusal) => refused("nothing changed", &refusal, self.json),
+pub async fn run(flags: OfNode) -> anyhow::Result<()> {
+    let node = flags.agent().await?;
+    match node.order_undrain().await? {
+        Ok(view) => {
+            wait_back(&node, &view.node).await?;
+            tell(flags.json, &view, format!("{} is back in service\n", view.node))
         }
+        Err(refusal) => refused("nothing changed", &refusal, flags.json),
     }
 }
 
@@ -49,26 +34,17 @@ pub(super) async fn wait_back(agent: &Api, node: &NodeId) -> anyhow::Result<()> 
         member.node == *node && member.load.as_ref().is_some_and(is_well)
     };
     let role = |member: &MemberView| member.facts.as_ref().map(|facts| facts.role);
-    let is_back = async |fleet: &FleetView| {
-        let Some(back) = fleet.members.iter().find(|member| serves(member)) else { return false };
+    let is_back = async || {
+        let fleet = agent.fleet().await.ok()?;
+        let back = fleet.members.iter().find(|member| serves(member))?;
         let of_role = |member: &&MemberView| member.liveness == Liveness::Alive && role(member) == role(back);
-        let ask = async |member: &MemberView| agent.within(fleet, &member.node).ok()?.fleet().await.ok();
+        let ask = async |member: &MemberView| agent.within(&fleet, &member.node).ok()?.fleet().await.ok();
         // Whoever cannot be asked from here is left out.
         let seen = join_all(fleet.members.iter().filter(of_role).map(ask)).await;
-        seen.iter().flatten().all(|fleet| fleet.members.iter().any(serves))
-    };
-    let wait = async {
-        loop {
-            if let Ok(fleet) = agent.fleet().await
-                && is_back(&fleet).await
-            {
-                return;
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
+        seen.iter().flatten().all(|fleet| fleet.members.iter().any(serves)).then_some(())
     };
     let is_late = || format!("{node} is drained no more, and does not serve yet; `mtxfleet status` says why");
-    tokio::time::timeout(BACK_WITHIN, wait).await.with_context(is_late)
+    wait_for(BACK_WITHIN, is_back).await.with_context(is_late)
 }
 
 #[cfg(test)]
@@ -78,9 +54,10 @@ mod tests {
 
     use axum::Json;
     use axum::routing::{delete, get};
-    use mtxfleet_wire::{DrainId, DrainView, LoadReport, NodeFacts, Role, ServerHealth, UnixMillis};
+    use mtxfleet_wire::{DrainId, DrainView, FleetView, LoadReport, NodeFacts, Role, ServerHealth, UnixMillis};
 
     use super::*;
+    use crate::command::api::Access;
 
     /// Whoever is asked first has the node back at once, the other after this many answers.
     const LATE: usize = 3;
@@ -119,7 +96,7 @@ mod tests {
             tokio::spawn(async move { axum::serve(listener, routes).await });
         }
         let access = Access { agent: Some(urls[0].clone()), token_file: None };
-        Undrain { node: None, json: true, access }.run().await.expect("it is back");
+        run(OfNode { node: None, json: true, access }).await.expect("it is back");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }
 }

@@ -2,50 +2,39 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::WorkerRecord;
+use mtxfleet_wire::{WorkerRecord, WorkersView};
 
-use super::api::{Access, Api};
-use super::output::say;
+use super::api::{Api, Listing};
+use super::output::{say, say_json};
 use super::table::{Table, age, known};
 
-#[derive(Debug, clap::Args)]
-pub struct Workers {
-    #[command(flatten)]
-    access: Access,
-    /// The API's JSON instead of a table.
-    #[arg(long)]
-    json: bool,
-}
-
-impl Workers {
-    pub async fn run(self) -> anyhow::Result<()> {
-        let view = Api::new(&self.access)?.workers().await?;
-        if self.json {
-            return say(serde_json::to_string_pretty(&view)? + "\n");
-        }
-        let heading = [
-            "WORKER",
-            "STREAM",
-            "LEGS",
-            "FRAMES",
-            "HANDOVERS",
-            "UNPROVEN",
-            "PAUSE",
-            "LOST",
-            "MISSED",
-            "DUPLICATES",
-            "REPLAYED",
-            "BEHIND",
-            "SAID",
-        ];
-        let mut table = Table::new(&heading);
-        for worker in view.workers {
-            let said = format!("{} ago", age(view.at.since(worker.updated)));
-            table.row(row(worker, said));
-        }
-        let more = if view.left_out > 0 { format!("and {} more\n", view.left_out) } else { String::new() };
-        say(format!("{table}{more}"))
+pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
+    let view: WorkersView = Api::new(&access)?.get("/v1/workers").await?;
+    if json {
+        return say_json(&view);
     }
+    let heading = [
+        "WORKER",
+        "STREAM",
+        "LEGS",
+        "FRAMES",
+        "HANDOVERS",
+        "UNPROVEN",
+        "PAUSE",
+        "LOST",
+        "MISSED",
+        "DUPLICATES",
+        "REPLAYED",
+        "BEHIND",
+        "SAID",
+    ];
+    let mut table = Table::new(&heading);
+    for worker in view.workers {
+        let said = format!("{} ago", age(view.at.since(worker.updated)));
+        table.row(row(worker, said));
+    }
+    let more = if view.left_out > 0 { format!("and {} more\n", view.left_out) } else { String::new() };
+    say(format!("{table}{more}"))
 }
 
 fn row(worker: WorkerRecord, said: String) -> Vec<String> {
