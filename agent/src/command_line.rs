@@ -13,8 +13,7 @@ use crate::command::api::{Listing, OfNode};
 use crate::command::exit::Ended;
 use crate::command::{
     agent, apply, availability, balancer, camera, check_config, close, control, decisions, doorman, drain, forget,
-    hash_password, init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user,
-    workers,
+    init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
 };
 use crate::config::ConfigErrors;
 use crate::edge::{cloud, http, tls};
@@ -91,10 +90,13 @@ pub(crate) enum Command {
     /// Check a configuration file, and say everything that is wrong with it.
     CheckConfig(check_config::CheckConfig),
     /// Show and change what is the same for all nodes.
+    #[command(subcommand)]
     Settings(settings::Settings),
     /// Say who may publish and watch, on all nodes.
+    #[command(subcommand)]
     User(user::User),
     /// Say which cameras the fleet connects to.
+    #[command(subcommand)]
     Camera(camera::Camera),
     /// Let nobody in any more without a login.
     Close(close::Close),
@@ -108,7 +110,7 @@ pub(crate) enum Command {
     #[command(name = "openapi")]
     OpenApi,
     /// Hash a viewer's or a camera's password, for agent.toml.
-    HashPassword(hash_password::HashPassword),
+    HashPassword,
     /// Let viewers and cameras in while the agent is away, where MediaMTX has to ask.
     Doorman(doorman::Doorman),
 }
@@ -164,7 +166,7 @@ async fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Man(man) => man.run(Command::command()),
         Command::OpenApi => say_json(&http::document()),
-        Command::HashPassword(hash) => hash.run(),
+        Command::HashPassword => user::hash_password(),
         Command::Doorman(doorman) => doorman.run().await,
     }
 }

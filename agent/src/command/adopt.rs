@@ -7,7 +7,7 @@ use mtxfleet_wire::{SettingsView, text_of};
 use toml_edit::{DocumentMut, Item, Table};
 
 use super::api::{Access, Api};
-use super::changing::change;
+use super::changing::{change, place};
 use super::output::say;
 use crate::config::{Config, FLEETS, Secret};
 use crate::edge::server_file::{SECRET, replace};
@@ -30,7 +30,7 @@ impl Adopt {
         let config = Config::load(&self.config)?;
         let text = std::fs::read(&self.config).and_then(text_of).with_context(|| shown.clone())?;
         let mut own = text.parse::<DocumentMut>().with_context(|| shown.clone())?;
-        let mut taken = take(&mut own, &config);
+        let taken = take(&mut own, &config);
         ensure!(
             own.get("access").is_none(),
             "{shown}: access.doorman is each node's own, and [access] stands in one place as a whole: take it out, and try again"
@@ -39,7 +39,6 @@ impl Adopt {
             return say(format!("{shown} says nothing that is the fleet's.\n"));
         }
         let keys = taken.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>().join(", ");
-        taken.sort_by(|(a, _), (b, _)| a.cmp(b));
         let put = |_: &SettingsView, document: &mut DocumentMut| {
             let mut differing = Vec::new();
             for (key, item) in &taken {
@@ -95,21 +94,6 @@ fn take(own: &mut DocumentMut, config: &Config) -> Vec<(String, Item)> {
 
 fn is_empty(item: &Item) -> bool {
     item.as_table().is_some_and(|table| table.iter().all(|(_, item)| is_empty(item)))
-}
-
-fn place<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
-    let mut item = document.as_item_mut();
-    for part in key.split('.') {
-        let table =
-            item.as_table_mut().with_context(|| format!("{key}: write its section as a table of its own first"))?;
-        item = table.entry(part).or_insert(Item::None);
-        if item.is_none() && !key.ends_with(part) {
-            let mut section = Table::new();
-            section.set_implicit(true);
-            *item = Item::Table(section);
-        }
-    }
-    Ok(item)
 }
 
 fn same(a: &Item, b: &Item) -> bool {

@@ -1,38 +1,34 @@
 //! `mtxfleet camera`: cameras that the fleet connects to.
 
-use std::io::{BufRead as _, IsTerminal as _};
-
 use anyhow::{Context as _, ensure};
 use mtxfleet_wire::SettingsView;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
-use toml_edit::{ArrayOfTables, DocumentMut, Table, value};
+use toml_edit::{DocumentMut, Table, value};
 use url::Url;
 
 use super::api::{Access, Api};
-use super::changing::{change, tables};
+use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
-use super::table;
+use super::{input, table};
 use crate::config::{ClusterKey, Inventory};
 use crate::edge::mediamtx::camera;
 
-#[derive(Debug, clap::Args)]
-pub struct Camera {
-    #[command(subcommand)]
-    what: What,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum What {
+pub enum Camera {
     /// Have the fleet connect to a camera. Its password is asked for, or read from standard input.
     Add(Add),
     /// Show the cameras that the fleet connects to.
-    List(List),
+    List(Access),
     /// Let go of a camera.
-    Remove(Remove),
+    Remove {
+        name: String,
+        #[command(flatten)]
+        access: Access,
+    },
 }
 
 #[derive(Debug, clap::Args)]
-struct Add {
+pub struct Add {
     /// What it is called in the fleet, such as site/gate.
     name: String,
     /// Such as rtsp://viewer@10.1.1.20:554/stream1.
@@ -44,25 +40,12 @@ struct Add {
     access: Access,
 }
 
-#[derive(Debug, clap::Args)]
-struct List {
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Remove {
-    name: String,
-    #[command(flatten)]
-    access: Access,
-}
-
 impl Camera {
     pub async fn run(self) -> anyhow::Result<()> {
-        match self.what {
-            What::Add(add) => add.run().await,
-            What::List(list) => list.run().await,
-            What::Remove(remove) => remove.run().await,
+        match self {
+            Self::Add(add) => add.run().await,
+            Self::List(access) => list(&Api::new(&access)?).await,
+            Self::Remove { name, access } => remove(&Api::new(&access)?, &name).await,
         }
     }
 }
@@ -78,7 +61,7 @@ impl Add {
                 !now.own.iter().any(|key| key.starts_with("cameras.file") || key.starts_with("cameras.redis")),
                 "this fleet has its cameras in an inventory of their own: [cameras] of agent.toml names it"
             );
-            let cameras = tables(document, None, "camera")?;
+            let cameras = tables(document, "camera")?;
             ensure!(!has(cameras, &name), "{name} is there already; `mtxfleet camera remove {name}` first");
             cameras.push(entry.clone());
             Ok(())
@@ -114,7 +97,7 @@ impl Add {
 /// Whether it delivers to this machine, in words.
 async fn ask(entry: &Table) -> anyhow::Result<String> {
     let mut document = DocumentMut::new();
-    tables(&mut document, None, "camera")?.push(entry.clone());
+    tables(&mut document, "camera")?.push(entry.clone());
     // The key makes hashes, of which nothing is kept.
     let inventory = Inventory::of_settings(&document.to_string(), &ClusterKey::new([0; 32]))?;
     ensure!(inventory.problems.is_empty(), "{}", inventory.problems);
@@ -127,24 +110,19 @@ async fn ask(entry: &Table) -> anyhow::Result<String> {
 
 /// Without showing it.
 fn asked_for(question: &str) -> anyhow::Result<String> {
-    let input = std::io::stdin();
-    let before = if input.is_terminal() { tcgetattr(&input).ok() } else { None };
-    if let Some(before) = &before {
-        eprint!("{question}");
-        let mut silent = before.clone();
+    let stdin = std::io::stdin();
+    // Of what is no terminal there are none.
+    let before = tcgetattr(&stdin).ok();
+    if let Some(mut silent) = before.clone() {
         silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&input, OptionalActions::Now, &silent)?;
+        tcsetattr(&stdin, OptionalActions::Now, &silent)?;
     }
-    let mut line = String::new();
-    let read = input.lock().read_line(&mut line);
+    let password = input::password(question, "write it on standard input");
     if let Some(before) = &before {
-        tcsetattr(&input, OptionalActions::Now, before)?;
+        tcsetattr(&stdin, OptionalActions::Now, before)?;
         eprintln!();
     }
-    read.context("no password could be read")?;
-    let password = line.trim_end_matches(['\r', '\n']);
-    ensure!(!password.is_empty(), "no password came; write it on standard input");
-    Ok(password.to_owned())
+    password
 }
 
 /// What stands for another character in a URL is that character.
@@ -154,37 +132,22 @@ fn decoded(text: &str) -> String {
     url::form_urlencoded::parse(field.as_bytes()).next().map(|(text, _)| text.into_owned()).unwrap_or_default()
 }
 
-impl List {
-    async fn run(self) -> anyhow::Result<()> {
-        let now = Api::new(&self.access)?.settings(None).await?;
-        let mut document = now.text.parse::<DocumentMut>().context("the fleet's settings are no TOML")?;
-        let mut shown = table::Table::new(&["CAMERA", "URL", "USER"]);
-        for camera in tables(&mut document, None, "camera")?.iter() {
-            let text = |key: &str| camera.get(key).and_then(|text| text.as_str()).unwrap_or_default().to_owned();
-            shown.row(vec![text("name"), text("url"), text("user")]);
-        }
-        say(shown)
+async fn list(api: &Api) -> anyhow::Result<()> {
+    let mut document = document(&api.settings(None).await?)?;
+    let mut shown = table::Table::new(&["CAMERA", "URL", "USER"]);
+    for camera in tables(&mut document, "camera")?.iter() {
+        shown.row(["name", "url", "user"].map(|key| text(camera, key).unwrap_or_default().to_owned()).to_vec());
     }
+    say(shown)
 }
 
-impl Remove {
-    async fn run(self) -> anyhow::Result<()> {
-        let (api, name) = (Api::new(&self.access)?, self.name);
-        let remove = |_: &SettingsView, document: &mut DocumentMut| {
-            let cameras = tables(document, None, "camera")?;
-            ensure!(has(cameras, &name), "there is no camera {name}; `mtxfleet camera list` has all");
-            cameras.retain(|camera| named(camera) != Some(name.as_str()));
-            Ok(())
-        };
-        let ((), who) = change(&api, &format!("camera {name} removed"), remove).await?;
-        say(format!("The fleet lets go of {name}. {who}\n"))
-    }
-}
-
-fn named(camera: &Table) -> Option<&str> {
-    camera.get("name").and_then(|name| name.as_str())
-}
-
-fn has(cameras: &ArrayOfTables, name: &str) -> bool {
-    cameras.iter().any(|camera| named(camera) == Some(name))
+async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
+    let remove = |_: &SettingsView, document: &mut DocumentMut| {
+        let cameras = tables(document, "camera")?;
+        ensure!(has(cameras, name), "there is no camera {name}; `mtxfleet camera list` has all");
+        cameras.retain(|camera| !is_named(camera, name));
+        Ok(())
+    };
+    let ((), who) = change(api, &format!("camera {name} removed"), remove).await?;
+    say(format!("The fleet lets go of {name}. {who}\n"))
 }

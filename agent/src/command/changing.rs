@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use mtxfleet_wire::{FleetView, Liveness, SettingsId, SettingsOrder, SettingsView};
 use tokio::time::Instant;
-use toml_edit::{DocumentMut, Item, Table};
+use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
 use super::api::Api;
 
@@ -27,7 +27,7 @@ pub async fn change<T>(
     let mut settles = Vec::new();
     for _ in 0..TRIES {
         let now = api.settings(None).await?;
-        let mut document = now.text.parse::<DocumentMut>().context("the fleet's settings are no TOML")?;
+        let mut document = document(&now)?;
         let told = edit(&now, &mut document)?;
         let from = now.version.map(|version| version.version);
         let order =
@@ -92,21 +92,39 @@ pub fn me() -> String {
     format!("{user}@{}", sysinfo::System::host_name().unwrap_or_default())
 }
 
-/// The tables `[[section.key]]`, made where there are none.
-pub fn tables<'a>(
-    document: &'a mut DocumentMut,
-    section: Option<&str>,
-    key: &str,
-) -> anyhow::Result<&'a mut toml_edit::ArrayOfTables> {
-    let mut table: &mut Table = document.as_table_mut();
-    if let Some(section) = section {
-        let item = table.entry(section).or_insert_with(|| {
-            let mut table = Table::new();
-            table.set_implicit(true);
-            Item::Table(table)
-        });
-        table = item.as_table_mut().with_context(|| format!("write [{section}] as a table of its own first"))?;
+/// The text, to be looked into or changed.
+pub fn document(settings: &SettingsView) -> anyhow::Result<DocumentMut> {
+    settings.text.parse().context("the fleet's settings are no TOML")
+}
+
+/// What stands under a key such as `access.user`, which may be nothing yet. Its sections are made where there are none.
+pub fn place<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut Item> {
+    let (sections, name) = key.rsplit_once('.').unwrap_or(("", key));
+    let mut table = document.as_table_mut();
+    for section in sections.split_terminator('.') {
+        let mut new = Table::new();
+        new.set_implicit(true);
+        let item = table.entry(section).or_insert(Item::Table(new));
+        table = item.as_table_mut().with_context(|| format!("write [{sections}] as a table of its own first"))?;
     }
-    let item = table.entry(key).or_insert_with(|| Item::ArrayOfTables(toml_edit::ArrayOfTables::new()));
+    Ok(&mut table[name])
+}
+
+/// The tables `[[key]]`, made where there are none.
+pub fn tables<'a>(document: &'a mut DocumentMut, key: &str) -> anyhow::Result<&'a mut ArrayOfTables> {
+    let item = place(document, key)?.or_insert(toml_edit::array());
     item.as_array_of_tables_mut().with_context(|| format!("write {key} as tables of its own first"))
+}
+
+/// What one of these, a user or a camera, has under a key.
+pub fn text<'a>(table: &'a Table, key: &str) -> Option<&'a str> {
+    table.get(key)?.as_str()
+}
+
+pub fn is_named(table: &Table, name: &str) -> bool {
+    text(table, "name") == Some(name)
+}
+
+pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
+    tables.iter().any(|table| is_named(table, name))
 }

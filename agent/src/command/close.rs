@@ -1,14 +1,15 @@
 //! `mtxfleet close`: from a fleet in which anybody gets in to one in which nobody does without a login.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
 use mtxfleet_wire::{Liveness, SettingsView, StrangerView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
 use super::api::{Access, Api};
-use super::changing::change;
+use super::changing::{change, document};
 use super::exit::Exit;
+use super::input;
 use super::output::say;
 use super::table::Table;
 use super::user::is_open;
@@ -27,11 +28,11 @@ impl Close {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
         let now = api.settings(None).await?;
-        if !is_open(&now, &now.text.parse::<DocumentMut>()?)? {
-            let left = strangers(&api).await?;
+        let was_open = is_open(&now, &document(&now)?)?;
+        let left = strangers(&api).await?;
+        if !was_open {
             return say(format!("The fleet is closed.\n{}", shown(&left)));
         }
-        let left = strangers(&api).await?;
         say(shown(&left))?;
         if !self.yes && !left.is_empty() && !confirmed()? {
             return Err(Exit::Refused.with(
@@ -80,12 +81,6 @@ fn shown(strangers: &[(String, StrangerView)]) -> String {
 }
 
 fn confirmed() -> anyhow::Result<bool> {
-    if !std::io::stdin().is_terminal() {
-        return Ok(false);
-    }
-    eprint!("Close the fleet? [y/N] ");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(line.trim().eq_ignore_ascii_case("y"))
+    let is_yes = |line: String| line.trim().eq_ignore_ascii_case("y");
+    Ok(std::io::stdin().is_terminal() && input::answer("Close the fleet? [y/N] ")?.is_some_and(is_yes))
 }

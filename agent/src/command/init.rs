@@ -4,18 +4,18 @@
 //! checked as the agent checks it, before anything is written.
 
 use std::fmt::Write as _;
-use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use mtxfleet_tls::Identity;
-use mtxfleet_wire::{Role, text_of};
+use mtxfleet_wire::Role;
 
 use self::first::First;
 use self::folder::{File, Readers};
 use self::settings::InitKeys;
 use super::account::{FOLDER, Owner, become_owner_of};
+use super::input;
 use super::output::say;
 use super::render::mediamtx_of;
 use crate::config::{Cloud, CloudDriver, ClusterTls, Config};
@@ -164,7 +164,7 @@ impl Init {
 
     /// By the file, then by the flags.
     fn asked(self) -> anyhow::Result<InitKeys> {
-        let from = self.from.as_ref().map(|file| given(file, &read(file)?)).transpose()?;
+        let from = self.from.as_ref().map(|file| given(file, &input::text(file, LARGEST_FILE)?)).transpose()?;
         if Owner::of(&self.directory).is_some() && self.directory == Path::new(FOLDER) {
             folder::hand_over(&self.directory, SECRETS.map(|(_, name)| name).into_iter().chain([FIRST]))?;
         }
@@ -340,16 +340,6 @@ fn check(settings: &InitKeys, folder: &Path, first: Option<&First>) -> anyhow::R
             errors.errors().iter().map(|error| format!("{}: {}", error.key, error.problem)).collect();
         anyhow::anyhow!("nothing is written:\n{}", lines.join("\n"))
     })
-}
-
-fn read(file: &Path) -> anyhow::Result<String> {
-    let mut bytes = Vec::new();
-    let read = if file == Path::new("-") {
-        std::io::stdin().take(LARGEST_FILE).read_to_end(&mut bytes)
-    } else {
-        std::fs::File::open(file).and_then(|file| file.take(LARGEST_FILE).read_to_end(&mut bytes))
-    };
-    read.and_then(|_| text_of(bytes)).with_context(|| format!("{} cannot be read", file.display()))
 }
 
 /// The settings in `text`, which `file` holds.

@@ -1,107 +1,81 @@
 //! `mtxfleet settings`: what is the same for all nodes, changed at any of them.
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{IsTerminal as _, Write as _};
+use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context as _, bail, ensure};
-use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView, text_of};
-use toml_edit::DocumentMut;
+use anyhow::{bail, ensure};
+use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView};
+use toml_edit::visit_mut::VisitMut;
+use toml_edit::{DocumentMut, Item, KeyMut};
 
 use super::api::{Access, Api};
 use super::changing::{heard, me};
 use super::exit::{self, Exit};
+use super::input;
 use super::output::{say, say_json};
 use super::table::Table;
 
 /// One byte more than agents take: a longer file is refused, not cut.
 const LARGEST: u64 = (1 << 20) + 1;
 
-#[derive(Debug, clap::Args)]
-pub struct Settings {
-    #[command(subcommand)]
-    what: What,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum What {
+pub enum Settings {
     /// Print the settings, or a version of before; passwords are left out.
-    Show(Show),
+    Show {
+        /// Its number in the history [default: the newest].
+        version: Option<String>,
+        /// With passwords and tokens.
+        #[arg(long)]
+        secrets: bool,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Change the settings in an editor ($VISUAL, $EDITOR or vi).
-    Edit(Edit),
+    Edit {
+        /// Take the whole text from this file instead; `-` is standard input.
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+        /// For the history.
+        #[arg(long, default_value = "")]
+        why: String,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Show who changed them, when and why.
-    History(History),
+    History {
+        /// The API's JSON instead of a table.
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Have a version of before hold again.
-    Restore(Restore),
+    Restore {
+        /// Its number in the history.
+        version: String,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Leave changes that were lost to others made at the same time.
-    Settle(Settle),
+    Settle(Access),
     /// Make the fleet's what this machine's agent.toml says of it, and take it out of that file.
     Adopt(super::adopt::Adopt),
 }
 
-#[derive(Debug, clap::Args)]
-struct Show {
-    /// Its number in the history [default: the newest].
-    version: Option<String>,
-    /// With passwords and tokens.
-    #[arg(long)]
-    secrets: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Edit {
-    /// Take the whole text from this file instead; `-` is standard input.
-    #[arg(long, value_name = "FILE")]
-    from: Option<PathBuf>,
-    /// For the history.
-    #[arg(long, default_value = "")]
-    why: String,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct History {
-    /// The API's JSON instead of a table.
-    #[arg(long)]
-    json: bool,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Restore {
-    /// Its number in the history.
-    version: String,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Settle {
-    #[command(flatten)]
-    access: Access,
-}
-
 impl Settings {
     pub async fn run(self) -> anyhow::Result<()> {
-        match self.what {
-            What::Show(show) => show.run().await,
-            What::Edit(edit) => edit.run().await,
-            What::History(history) => history.run().await,
-            What::Restore(restore) => restore.run().await,
-            What::Settle(settle) => settle.run().await,
-            What::Adopt(adopt) => adopt.run().await,
+        match self {
+            Self::Show { version, secrets, access } => {
+                let SettingsView { text, .. } = Api::new(&access)?.settings(version.as_deref()).await?;
+                say(if secrets { text } else { without_secrets(&text) })
+            }
+            Self::Edit { from, why, access } => edit(&Api::new(&access)?, from, why).await,
+            Self::History { json, access } => history(&Api::new(&access)?, json).await,
+            Self::Restore { version, access } => restore(&Api::new(&access)?, &version).await,
+            Self::Settle(access) => settle(&Api::new(&access)?).await,
+            Self::Adopt(adopt) => adopt.run().await,
         }
-    }
-}
-
-impl Show {
-    async fn run(self) -> anyhow::Result<()> {
-        let SettingsView { text, .. } = Api::new(&self.access)?.settings(self.version.as_deref()).await?;
-        say(if self.secrets { text } else { without_secrets(&text) })
     }
 }
 
@@ -111,61 +85,45 @@ const SECRETS: [&str; 4] = ["password", "token", "worker_token", "secret"];
 /// Lines as they are, but for what stands behind such a key.
 fn without_secrets(text: &str) -> String {
     let Ok(mut document) = text.parse::<DocumentMut>() else { return String::new() };
-    hide(document.as_item_mut());
+    Hiding.visit_document_mut(&mut document);
     document.to_string()
 }
 
-fn hide(item: &mut toml_edit::Item) {
-    if let Some(tables) = item.as_array_of_tables_mut() {
-        tables.iter_mut().flat_map(|table| table.iter_mut()).for_each(|(key, item)| hide_one(&key, item));
-    } else if let Some(table) = item.as_table_like_mut() {
-        table.iter_mut().for_each(|(key, item)| hide_one(&key, item));
+struct Hiding;
+
+impl VisitMut for Hiding {
+    fn visit_table_like_kv_mut(&mut self, key: KeyMut<'_>, item: &mut Item) {
+        if SECRETS.contains(&key.get()) && !item.is_table_like() {
+            *item = toml_edit::value("(hidden)");
+        }
+        self.visit_item_mut(item);
     }
 }
 
-fn hide_one(key: &str, item: &mut toml_edit::Item) {
-    if SECRETS.contains(&key) && !item.is_table_like() {
-        *item = toml_edit::value("(hidden)");
-    } else if let Some(array) = item.as_array_mut() {
-        // Tables written in one line.
-        let tables = array.iter_mut().filter_map(toml_edit::Value::as_inline_table_mut);
-        for (key, value) in tables.flat_map(|table| table.iter_mut()) {
-            if SECRETS.contains(&&*key) {
-                *value = "(hidden)".into();
-            }
-        }
-    } else {
-        hide(item);
+async fn edit(api: &Api, file: Option<PathBuf>, why: String) -> anyhow::Result<()> {
+    let SettingsView { version, text, own } = api.settings(None).await?;
+    let from = version.map(|version| version.version);
+    if !own.is_empty() {
+        eprintln!("note: this node has these in its own agent.toml, where they hold: {}", own.join(", "));
     }
-}
-
-impl Edit {
-    async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
-        let SettingsView { version, text, own } = api.settings(None).await?;
-        let from = version.map(|version| version.version);
-        if !own.is_empty() {
-            eprintln!("note: this node has these in its own agent.toml, where they hold: {}", own.join(", "));
+    if let Some(file) = &file {
+        return order(api, order_of(from, input::text(file, LARGEST)?, why, Vec::new())).await;
+    }
+    ensure!(std::io::stdin().is_terminal(), "there is no terminal for an editor; give the text with --from FILE");
+    let file = Edited::new(&text)?;
+    loop {
+        let new = file.edit()?;
+        if new == text {
+            return say("Nothing has changed.\n");
         }
-        if let Some(file) = &self.from {
-            return order(&api, order_of(from, read(file)?, self.why, Vec::new())).await;
-        }
-        ensure!(std::io::stdin().is_terminal(), "there is no terminal for an editor; give the text with --from FILE");
-        let file = Edited::new(&text)?;
-        loop {
-            let new = file.edit()?;
-            if new == text {
-                return say("Nothing has changed.\n");
-            }
-            let order = order_of(from.clone(), new, self.why.clone(), Vec::new());
-            let error = match api.order_settings(&order).await {
-                Ok(Some(made)) => return told(&api, &made.version).await,
-                Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your text is in {}", file.keep()))),
-                Err(error) => error,
-            };
-            if exit::of(&error) != Some(Exit::Refused) || !again(&error)? {
-                return Err(error.context(format!("your text is in {}", file.keep())));
-            }
+        let order = order_of(from.clone(), new, why.clone(), Vec::new());
+        let error = match api.order_settings(&order).await {
+            Ok(Some(made)) => return told(api, &made.version).await,
+            Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your text is in {}", file.keep()))),
+            Err(error) => error,
+        };
+        if exit::of(&error) != Some(Exit::Refused) || !again(&error)? {
+            return Err(error.context(format!("your text is in {}", file.keep())));
         }
     }
 }
@@ -174,11 +132,8 @@ const MEANWHILE: &str = "the settings were changed meanwhile, and yours would un
 
 /// Whether the editor is to be opened again.
 fn again(error: &anyhow::Error) -> anyhow::Result<bool> {
-    eprint!("{error}\nEdit again? [Y/n] ");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(!line.is_empty() && !line.trim().to_ascii_lowercase().starts_with('n'))
+    let answer = input::answer(&format!("{error}\nEdit again? [Y/n] "))?;
+    Ok(answer.is_some_and(|line| !line.trim().starts_with(['n', 'N'])))
 }
 
 fn order_of(from: Option<SettingsId>, text: String, why: String, settles: Vec<SettingsId>) -> SettingsOrder {
@@ -201,56 +156,37 @@ async fn told(api: &Api, version: &SettingsId) -> anyhow::Result<()> {
     }
 }
 
-impl History {
-    async fn run(self) -> anyhow::Result<()> {
-        let all = Api::new(&self.access)?.settings_history().await?;
-        if self.json {
-            return say_json(&all);
-        }
-        let mut table = Table::new(&["VERSION", "WHEN", "WHO", "WHY"]);
-        for SettingsVersion { version, at, by, why, lost, .. } in all {
-            let why = if lost { format!("{why} (LOST to another change)") } else { why };
-            table.row(vec![version.to_string(), at.to_rfc3339(), by, why]);
-        }
-        say(table)
+async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
+    let all = api.settings_history().await?;
+    if json {
+        return say_json(&all);
     }
+    let mut table = Table::new(&["VERSION", "WHEN", "WHO", "WHY"]);
+    for SettingsVersion { version, at, by, why, lost, .. } in all {
+        let why = if lost { format!("{why} (LOST to another change)") } else { why };
+        table.row(vec![version.to_string(), at.to_rfc3339(), by, why]);
+    }
+    say(table)
 }
 
-impl Restore {
-    async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
-        let old = api.settings(Some(&self.version)).await?;
-        let now = api.settings(None).await?.version.map(|version| version.version);
-        let Some(SettingsVersion { version, lost, .. }) = old.version else {
-            bail!("there is no version {}", self.version)
-        };
-        let why = format!("as in version {version}");
-        order(&api, order_of(now, old.text, why, if lost { vec![version] } else { Vec::new() })).await
-    }
+async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
+    let old = api.settings(Some(name)).await?;
+    let now = api.settings(None).await?.version.map(|version| version.version);
+    let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
+    let why = format!("as in version {version}");
+    order(api, order_of(now, old.text, why, if lost { vec![version] } else { Vec::new() })).await
 }
 
-impl Settle {
-    async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
-        let all = api.settings_history().await?;
-        let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
-        if lost.is_empty() {
-            return say("No change is lost.\n");
-        }
-        let SettingsView { version, text, .. } = api.settings(None).await?;
-        let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
-        let why = format!("without {}", named.join(", "));
-        order(&api, order_of(version.map(|version| version.version), text, why, lost)).await
+async fn settle(api: &Api) -> anyhow::Result<()> {
+    let all = api.settings_history().await?;
+    let lost: Vec<SettingsId> = all.into_iter().filter(|version| version.lost).map(|lost| lost.version).collect();
+    if lost.is_empty() {
+        return say("No change is lost.\n");
     }
-}
-
-fn read(file: &Path) -> anyhow::Result<String> {
-    let mut bytes = Vec::new();
-    let read = match file == Path::new("-") {
-        true => std::io::stdin().take(LARGEST).read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|file| file.take(LARGEST).read_to_end(&mut bytes)),
-    };
-    read.and_then(|_| text_of(bytes)).with_context(|| format!("{} cannot be read", file.display()))
+    let SettingsView { version, text, .. } = api.settings(None).await?;
+    let named: Vec<&str> = lost.iter().map(SettingsId::as_str).collect();
+    let why = format!("without {}", named.join(", "));
+    order(api, order_of(version.map(|version| version.version), text, why, lost)).await
 }
 
 /// A file for this user only, gone when it is dropped.

@@ -2,13 +2,13 @@
 
 use anyhow::{Context as _, bail, ensure};
 use mtxfleet_wire::{FleetView, Liveness, NodeId, Role, SettingsView, UnixMillis};
-use toml_edit::{Array, ArrayOfTables, DocumentMut, Table, value};
+use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;
 
 use super::api::{Access, Api};
-use super::changing::{change, tables};
+use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
-use super::table;
+use super::{input, table};
 use crate::config::{password, units};
 use crate::edge::clock::Clock;
 
@@ -20,191 +20,153 @@ const LENGTH: usize = 16;
 /// What may be done with which streams.
 const RIGHTS: [&str; 3] = ["publish", "watch", "recordings"];
 
-#[derive(Debug, clap::Args)]
-pub struct User {
-    #[command(subcommand)]
-    what: What,
-}
-
 #[derive(Debug, clap::Subcommand)]
-enum What {
+pub enum User {
     /// Add a user, and print what to type into the camera or player.
-    Add(Add),
+    Add {
+        name: String,
+        /// Streams that it may publish, such as gate, 'gate/*' or '*'; repeat for others.
+        #[arg(long, value_name = "STREAMS")]
+        publish: Vec<String>,
+        /// Streams that it may watch.
+        #[arg(long, value_name = "STREAMS")]
+        watch: Vec<String>,
+        /// Streams whose recordings it may play.
+        #[arg(long, value_name = "STREAMS")]
+        recordings: Vec<String>,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Show who may do what.
-    List(List),
+    List(Access),
     /// Remove a user. Who is connected stays until that connection ends.
-    Remove(Remove),
+    Remove {
+        name: String,
+        #[command(flatten)]
+        access: Access,
+    },
     /// Give a user a new password.
-    Password(Password),
-}
-
-#[derive(Debug, clap::Args)]
-struct Add {
-    name: String,
-    /// Streams that it may publish, such as gate, 'gate/*' or '*'; repeat for others.
-    #[arg(long, value_name = "STREAMS")]
-    publish: Vec<String>,
-    /// Streams that it may watch.
-    #[arg(long, value_name = "STREAMS")]
-    watch: Vec<String>,
-    /// Streams whose recordings it may play.
-    #[arg(long, value_name = "STREAMS")]
-    recordings: Vec<String>,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct List {
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Remove {
-    name: String,
-    #[command(flatten)]
-    access: Access,
-}
-
-#[derive(Debug, clap::Args)]
-struct Password {
-    name: String,
-    /// The old one is good for so long yet, such as 2h or 7d.
-    #[arg(long, value_name = "TIME", default_value = "0s")]
-    keep: String,
-    #[command(flatten)]
-    access: Access,
+    Password {
+        name: String,
+        /// The old one is good for so long yet, such as 2h or 7d.
+        #[arg(long, value_name = "TIME", default_value = "0s")]
+        keep: String,
+        #[command(flatten)]
+        access: Access,
+    },
 }
 
 impl User {
     pub async fn run(self) -> anyhow::Result<()> {
-        match self.what {
-            What::Add(add) => add.run().await,
-            What::List(list) => list.run().await,
-            What::Remove(remove) => remove.run().await,
-            What::Password(password) => password.run().await,
+        match self {
+            Self::Add { name, publish, watch, recordings, access } => {
+                add(&access, &name, [publish, watch, recordings]).await
+            }
+            Self::List(access) => list(&access).await,
+            Self::Remove { name, access } => remove(&access, &name).await,
+            Self::Password { name, keep, access } => renew(&access, &name, &keep).await,
         }
     }
 }
 
-impl Add {
-    async fn run(self) -> anyhow::Result<()> {
-        let Self { name, publish, watch, recordings, access } = self;
-        let rights = [publish, watch, recordings];
-        ensure!(
-            rights.iter().any(|streams| !streams.is_empty()),
-            "what may {name} do? Give --publish '{name}/*', or --watch '*'"
-        );
-        let api = Api::new(&access)?;
-        let secret = new_password()?;
-        let hash = password::hash(&secret)?;
-        let add = |now: &SettingsView, document: &mut DocumentMut| {
-            let was_open = is_open(now, document)?;
-            let users = tables(document, Some("access"), "user")?;
-            ensure!(
-                !has(users, &name),
-                "{name} is there already; `mtxfleet user password {name}` gives it a new password"
-            );
-            users.push(entry(&name, &hash, &rights));
-            if was_open {
-                // Whoever has no login yet is not cut off by this.
-                document["access"]["open"] = value(true);
-            }
-            Ok(was_open)
-        };
-        let (was_open, who) = change(&api, &format!("user {name} added"), add).await?;
-        let fleet = api.fleet().await?;
-        let mut text = format!("{name} may {}. Its password is shown this once:\n", may(&rights));
-        text += &to_type_in(&fleet, &name, &secret, &rights[0], &rights[1]);
-        text += &format!("{who}\n");
+async fn add(access: &Access, name: &str, rights: [Vec<String>; 3]) -> anyhow::Result<()> {
+    ensure!(
+        rights.iter().any(|streams| !streams.is_empty()),
+        "what may {name} do? Give --publish '{name}/*', or --watch '*'"
+    );
+    let api = Api::new(access)?;
+    let secret = new_password()?;
+    let hash = password::hash(&secret)?;
+    let add = |now: &SettingsView, document: &mut DocumentMut| {
+        let was_open = is_open(now, document)?;
+        let users = tables(document, "access.user")?;
+        ensure!(!has(users, name), "{name} is there already; `mtxfleet user password {name}` gives it a new password");
+        users.push(entry(name, &hash, &rights));
         if was_open {
-            text += "The fleet is open: others need no login yet. `mtxfleet close` changes that.\n";
+            // Whoever has no login yet is not cut off by this.
+            document["access"]["open"] = value(true);
         }
-        say(text)
+        Ok(was_open)
+    };
+    let (was_open, who) = change(&api, &format!("user {name} added"), add).await?;
+    let fleet = api.fleet().await?;
+    let mut text = format!("{name} may {}. Its password is shown this once:\n", may(&rights));
+    text += &to_type_in(&fleet, name, &secret, &rights[0], &rights[1]);
+    text += &format!("{who}\n");
+    if was_open {
+        text += "The fleet is open: others need no login yet. `mtxfleet close` changes that.\n";
     }
+    say(text)
 }
 
-impl List {
-    async fn run(self) -> anyhow::Result<()> {
-        let now = Api::new(&self.access)?.settings(None).await?;
-        let mut document = now.text.parse::<DocumentMut>().context("the fleet's settings are no TOML")?;
-        let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
-        for user in tables(&mut document, Some("access"), "user")?.iter() {
-            let streams = |right: &str| {
-                let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
-                streams.filter_map(|streams| streams.as_str()).collect::<Vec<_>>().join(", ")
-            };
-            let until = user.get("until").and_then(|until| until.as_str()).map(|until| format!("until {until}"));
-            let name = named(user).unwrap_or("anybody from its networks").to_owned();
-            shown.row(vec![
-                name,
-                streams("publish"),
-                streams("watch"),
-                streams("recordings"),
-                until.unwrap_or_default(),
-            ]);
-        }
-        if now.own.iter().any(|key| key == "access") {
-            eprintln!("note: this node has users of its own in agent.toml, and these do not hold there");
-        }
-        say(shown)
+async fn list(access: &Access) -> anyhow::Result<()> {
+    let now = Api::new(access)?.settings(None).await?;
+    let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
+    for user in tables(&mut document(&now)?, "access.user")?.iter() {
+        let name = text(user, "name").unwrap_or("anybody from its networks").to_owned();
+        let [publishes, watches, recordings] = rights(user).map(|streams| streams.join(", "));
+        let until = text(user, "until").map(|until| format!("until {until}"));
+        shown.row(vec![name, publishes, watches, recordings, until.unwrap_or_default()]);
     }
+    if now.own.iter().any(|key| key == "access") {
+        eprintln!("note: this node has users of its own in agent.toml, and these do not hold there");
+    }
+    say(shown)
 }
 
-impl Remove {
-    async fn run(self) -> anyhow::Result<()> {
-        let (api, name) = (Api::new(&self.access)?, self.name);
-        let remove = |now: &SettingsView, document: &mut DocumentMut| {
-            is_open(now, document)?;
-            let users = tables(document, Some("access"), "user")?;
-            ensure!(has(users, &name), "there is no user {name}; `mtxfleet user list` has all");
-            users.retain(|user| named(user) != Some(name.as_str()));
-            // Without any user it is not open again.
-            if document["access"].get("open").is_none() {
-                document["access"]["open"] = value(false);
-            }
-            Ok(())
-        };
-        let ((), who) = change(&api, &format!("user {name} removed"), remove).await?;
-        say(format!("{name} gets in no more. {who} A connection that it has stays until it ends.\n"))
-    }
+async fn remove(access: &Access, name: &str) -> anyhow::Result<()> {
+    let api = Api::new(access)?;
+    let remove = |now: &SettingsView, document: &mut DocumentMut| {
+        is_open(now, document)?;
+        let users = tables(document, "access.user")?;
+        ensure!(has(users, name), "there is no user {name}; `mtxfleet user list` has all");
+        users.retain(|user| !is_named(user, name));
+        // Without any user it is not open again.
+        if document["access"].get("open").is_none() {
+            document["access"]["open"] = value(false);
+        }
+        Ok(())
+    };
+    let ((), who) = change(&api, &format!("user {name} removed"), remove).await?;
+    say(format!("{name} gets in no more. {who} A connection that it has stays until it ends.\n"))
 }
 
-impl Password {
-    async fn run(self) -> anyhow::Result<()> {
-        let (api, name) = (Api::new(&self.access)?, self.name);
-        let keep = units::duration(&self.keep).map_err(anyhow::Error::msg).context("--keep")?;
-        let secret = new_password()?;
-        let hash = password::hash(&secret)?;
-        let until = UnixMillis(Clock::wall().0 + keep.as_millis() as u64).to_rfc3339();
-        let renew = |now: &SettingsView, document: &mut DocumentMut| {
-            is_open(now, document)?;
-            let users = tables(document, Some("access"), "user")?;
-            // Of several passwords the one without an end is the newest.
-            let newest = users.iter().find(|user| named(user) == Some(name.as_str()) && user.get("until").is_none());
-            let Some(newest) = newest else { bail!("there is no user {name}; `mtxfleet user list` has all") };
-            let mut new = newest.clone();
-            new["password"] = value(&hash);
-            if keep.is_zero() {
-                users.retain(|user| named(user) != Some(name.as_str()));
-            }
-            let old = users.iter_mut().filter(|user| named(user) == Some(name.as_str()) && user.get("until").is_none());
-            old.for_each(|old| old["until"] = value(&until));
-            let publishes = rights(&new, "publish");
-            let watches = rights(&new, "watch");
-            users.push(new);
-            Ok((publishes, watches))
-        };
-        let ((publishes, watches), who) = change(&api, &format!("a new password for {name}"), renew).await?;
-        let fleet = api.fleet().await?;
-        let mut text = format!("{name} has a new password, shown this once:\n");
-        text += &to_type_in(&fleet, &name, &secret, &publishes, &watches);
-        if !keep.is_zero() {
-            text += &format!("The old one is good until {until}.\n");
+async fn renew(access: &Access, name: &str, keep: &str) -> anyhow::Result<()> {
+    let api = Api::new(access)?;
+    let keep = units::duration(keep).map_err(anyhow::Error::msg).context("--keep")?;
+    let secret = new_password()?;
+    let hash = password::hash(&secret)?;
+    let until = UnixMillis(Clock::wall().0 + keep.as_millis() as u64).to_rfc3339();
+    let renew = |now: &SettingsView, document: &mut DocumentMut| {
+        is_open(now, document)?;
+        let users = tables(document, "access.user")?;
+        // Of several passwords the one without an end is the newest.
+        let newest = users.iter().find(|user| is_named(user, name) && user.get("until").is_none());
+        let Some(newest) = newest else { bail!("there is no user {name}; `mtxfleet user list` has all") };
+        let mut new = newest.clone();
+        new["password"] = value(&hash);
+        if keep.is_zero() {
+            users.retain(|user| !is_named(user, name));
         }
-        say(format!("{text}{who}\n"))
+        let old = users.iter_mut().filter(|user| is_named(user, name) && user.get("until").is_none());
+        old.for_each(|old| old["until"] = value(&until));
+        users.push(new.clone());
+        Ok(rights(&new))
+    };
+    let ([publishes, watches, _], who) = change(&api, &format!("a new password for {name}"), renew).await?;
+    let fleet = api.fleet().await?;
+    let mut text = format!("{name} has a new password, shown this once:\n");
+    text += &to_type_in(&fleet, name, &secret, &publishes, &watches);
+    if !keep.is_zero() {
+        text += &format!("The old one is good until {until}.\n");
     }
+    say(format!("{text}{who}\n"))
+}
+
+/// `mtxfleet hash-password`: reads one line, and prints what `[[access.user]]` holds in the place of that password.
+pub fn hash_password() -> anyhow::Result<()> {
+    let given = input::password("Password (it is shown): ", "write: echo PASSWORD | mtxfleet hash-password")?;
+    say(format!("{}\n", password::hash(&given)?))
 }
 
 /// Whether everybody gets in now.
@@ -233,17 +195,12 @@ pub fn entry(name: &str, hash: &str, rights: &[Vec<String>; 3]) -> Table {
     user
 }
 
-fn named(user: &Table) -> Option<&str> {
-    user.get("name").and_then(|name| name.as_str())
-}
-
-fn has(users: &ArrayOfTables, name: &str) -> bool {
-    users.iter().any(|user| named(user) == Some(name))
-}
-
-fn rights(user: &Table, right: &str) -> Vec<String> {
-    let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
-    streams.filter_map(|streams| Some(streams.as_str()?.to_owned())).collect()
+/// The streams of each of [`RIGHTS`].
+fn rights(user: &Table) -> [Vec<String>; 3] {
+    RIGHTS.map(|right| {
+        let streams = user.get(right).and_then(|streams| streams.as_array()).into_iter().flatten();
+        streams.filter_map(|streams| Some(streams.as_str()?.to_owned())).collect()
+    })
 }
 
 fn may(rights: &[Vec<String>; 3]) -> String {

@@ -47,7 +47,7 @@ impl First {
         for (name, rights) in LOGINS.into_iter().filter(|_| !open) {
             let secret = user::new_password()?;
             let rights = rights.map(|streams| streams.iter().map(|stream| (*stream).to_owned()).collect());
-            tables(&mut document, Some("access"), "user")?.push(user::entry(name, &password::hash(&secret)?, &rights));
+            tables(&mut document, "access.user")?.push(user::entry(name, &password::hash(&secret)?, &rights));
             logins.push((name, secret));
         }
         Ok(Self { text: document.to_string(), logins, open })
