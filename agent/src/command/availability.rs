@@ -1,6 +1,6 @@
 //! `mtxfleet availability`: how available clusters, nodes and streams were, as one agent saw it.
 
-use mtxfleet_wire::{Availability as Seconds, AvailabilityView, Subject, UnixMillis};
+use mtxfleet_wire::{Availability as Seconds, AvailabilityView, Subject};
 
 use super::api::{Api, Listing};
 use super::output::{say, say_json};
@@ -11,33 +11,31 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     if json {
         return say_json(&view);
     }
-    let mut table = Table::new(&["WHAT", "NAME", "DAY", "WEEK", "MONTH", "DOWN (MONTH)", "UP FOR"]);
-    for line in view.lines {
-        let (what, name) = match &line.of {
-            Subject::Cluster(role) => ("cluster", role.to_string()),
-            Subject::Node(name) => ("node", name.clone()),
-            Subject::Stream(name) => ("stream", name.clone()),
-        };
-        table.row(vec![
-            what.to_owned(),
-            name,
-            percent(line.day),
-            percent(line.week),
-            percent(line.month),
-            span(line.month.watched_seconds - line.month.available_seconds.min(line.month.watched_seconds)),
-            line.up_since.map_or_else(|| "down".to_owned(), |since| up_for(view.at, since)),
-        ]);
+    let down = |month: Seconds| span(month.watched_seconds.saturating_sub(month.available_seconds));
+    let up_for = |since| span(view.at.since(since).as_secs());
+    let shown = Table::of(&view.lines)
+        .column("WHAT", |line| named(&line.of).0)
+        .column("NAME", |line| named(&line.of).1)
+        .column("DAY", |line| percent(line.day))
+        .column("WEEK", |line| percent(line.week))
+        .column("MONTH", |line| percent(line.month))
+        .column("DOWN (MONTH)", |line| down(line.month))
+        .column("UP FOR", |line| line.up_since.map_or_else(|| "down".to_owned(), up_for));
+    say(shown.table)
+}
+
+/// Its kind, and its name.
+fn named(subject: &Subject) -> (&str, &str) {
+    match subject {
+        Subject::Cluster(role) => ("cluster", role.as_str()),
+        Subject::Node(name) => ("node", name),
+        Subject::Stream(name) => ("stream", name),
     }
-    say(table)
 }
 
 /// Rounded down: 100 % is said only of what was never away.
 fn percent(seconds: Seconds) -> String {
     seconds.ratio().map_or_else(|| "-".to_owned(), |ratio| format!("{:.3} %", (ratio * 100_000.0).floor() / 1_000.0))
-}
-
-fn up_for(now: UnixMillis, since: UnixMillis) -> String {
-    span(now.since(since).as_secs())
 }
 
 fn span(seconds: u64) -> String {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{FleetView, HealthView, Liveness, MemberView, ServerHealth, Severity, Through};
+use mtxfleet_wire::{FleetView, HealthView, Liveness, LoadReport, MemberView, ServerHealth, Severity, Through};
 
 use super::api::{Api, Listing};
 use super::exit::Exit;
@@ -77,49 +77,48 @@ fn served(through: &Through<'_>) -> String {
 }
 
 fn render(fleet: &FleetView) -> String {
-    let heading =
-        ["NODE", "ROLE", "STATE", "MEDIAMTX", "CAMERAS", "WORKERS", "VIEWERS", "IN", "OUT", "CPU", "REDIS", "DRAIN"];
-    let mut table = Table::new(&heading);
-    for member in &fleet.members {
-        table.row(row(member));
-    }
-    format!("fleet {} as {} sees it, {} node(s)\n\n{table}", fleet.cluster, fleet.seen_by, fleet.members.len())
+    let shown = Table::of(&fleet.members)
+        .column("NODE", |member| &member.node)
+        .column("ROLE", |member| known(member.facts.as_ref().map(|facts| facts.role)))
+        .column("STATE", state)
+        .column("MEDIAMTX", |member| figure(member, |load| Some(server(&load.server))))
+        .column("CAMERAS", |member| figure(member, |load| load.cameras))
+        .column("WORKERS", |member| figure(member, |load| load.workers))
+        .column("VIEWERS", |member| figure(member, |load| load.viewers))
+        .column("IN", |member| figure(member, |load| load.inbound))
+        .column("OUT", |member| figure(member, |load| load.outbound))
+        .column("CPU", |member| figure(member, |load| Some(format!("{:.0} %", load.cpu? * 100.0))))
+        .column("REDIS", |member| figure(member, |load| Some(if load.redis? { "yes" } else { "no" })))
+        .column("DRAIN", |member| known(drain(member)));
+    format!("fleet {} as {} sees it, {} node(s)\n\n{}", fleet.cluster, fleet.seen_by, fleet.members.len(), shown.table)
 }
 
-fn row(member: &MemberView) -> Vec<String> {
-    // What a dead node said last is no longer so.
-    let load = member.load.as_ref().filter(|_| member.liveness != Liveness::Dead);
-    let state = match (member.liveness, load) {
+/// What a dead node said last is no longer so.
+fn figure<T: std::fmt::Display>(member: &MemberView, of: fn(&LoadReport) -> Option<T>) -> String {
+    known(member.load.as_ref().filter(|_| member.liveness != Liveness::Dead).and_then(of))
+}
+
+fn state(member: &MemberView) -> String {
+    match (member.liveness, &member.load) {
         (Liveness::Alive, Some(load)) => load.state.to_string(),
         (Liveness::Alive, None) => "joining".to_owned(),
         (Liveness::Suspect, _) => "suspect".to_owned(),
         (Liveness::Dead, _) => "dead".to_owned(),
-    };
-    let server = load.map(|load| match &load.server {
+    }
+}
+
+const fn server(health: &ServerHealth) -> &'static str {
+    match health {
         ServerHealth::Unknown => "unknown",
         ServerHealth::Up => "up",
         ServerHealth::Away(_) => "away",
         ServerHealth::Odd(_) => "odd",
-    });
-    let drain = match (&member.drain, &member.moves) {
-        (Some(drain), _) => Some(format!("{}/5 {}", drain.phase.number(), drain.phase)),
-        (None, Some(_)) => Some("hands cameras over".to_owned()),
-        (None, None) => None,
-    };
-    vec![
-        member.node.to_string(),
-        known(member.facts.as_ref().map(|facts| facts.role)),
-        state,
-        known(server),
-        known(load.and_then(|load| load.cameras)),
-        known(load.and_then(|load| load.workers)),
-        known(load.and_then(|load| load.viewers)),
-        known(load.and_then(|load| load.inbound)),
-        known(load.and_then(|load| load.outbound)),
-        known(load.and_then(|load| load.cpu).map(|cpu| format!("{:.0} %", cpu * 100.0))),
-        known(load.and_then(|load| load.redis).map(|reached| if reached { "yes" } else { "no" })),
-        known(drain),
-    ]
+    }
+}
+
+fn drain(member: &MemberView) -> Option<String> {
+    let phase = member.drain.as_ref().map(|drain| format!("{}/5 {}", drain.phase.number(), drain.phase));
+    phase.or_else(|| member.moves.as_ref().map(|_| "hands cameras over".to_owned()))
 }
 
 #[cfg(test)]

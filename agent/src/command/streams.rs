@@ -1,6 +1,6 @@
 //! `mtxfleet streams`: every stream, where it comes from and who reads it where.
 
-use mtxfleet_wire::{NodeId, StreamName, StreamView, Through};
+use mtxfleet_wire::{StreamName, StreamView, Through};
 
 use super::api::{Api, Listing};
 use super::output::{say, say_json};
@@ -13,36 +13,27 @@ pub async fn run(Listing { access, json }: Listing) -> anyhow::Result<()> {
     if json {
         return say_json(&streams);
     }
-    streams.sort_by(|a, b| {
-        let place =
-            |view: &StreamView| (view.stream.name.clone(), !view.stream.owned, !view.stream.ready, view.node.clone());
-        place(a).cmp(&place(b))
-    });
+    streams.sort_by_key(|view| (view.stream.name.clone(), !view.stream.owned, !view.stream.ready, view.node.clone()));
     // Of a camera that delivers nothing that is the node that asks it.
     let has = |view: &&StreamView| view.stream.owned || view.why.is_some();
     let owner = |name: &StreamName| streams.iter().filter(has).find(|v| v.stream.name == *name).map(|v| &v.node);
-    let owners: Vec<Option<NodeId>> = streams.iter().map(|view| owner(&view.stream.name).cloned()).collect();
     let (balancers, now) = (api.balancers().await, Clock::wall());
-    let heading =
-        ["STREAM", "OWNER", "NODE", "READY", "FLOWING", "BITRATE", "WORKERS", "READERS", "AGE", "BALANCERS", "WHY NOT"];
-    let mut table = Table::new(&heading);
-    for (view, owner) in streams.into_iter().zip(owners) {
-        let (stream, is_owner) = (view.stream, owner.as_ref() == Some(&view.node));
-        let through = Through::of(&balancers, Some(&stream.name)).to_string();
-        let yes = |what: bool| if what { "yes" } else { "no" }.to_owned();
-        table.row(vec![
-            stream.name.to_string(),
-            known(owner),
-            view.node.to_string(),
-            yes(stream.ready),
-            yes(stream.flowing),
-            known(stream.bitrate),
-            stream.legs.len().to_string(),
-            stream.readers.to_string(),
-            known((stream.since.0 > 0).then(|| age(now.since(stream.since)))),
-            known(Some(through).filter(|through| is_owner && !through.is_empty())),
-            view.why.map(|why| why.to_string()).unwrap_or_default(),
-        ]);
-    }
-    say(table)
+    let through = |view: &StreamView| {
+        let through = Through::of(&balancers, Some(&view.stream.name)).to_string();
+        (!through.is_empty() && owner(&view.stream.name) == Some(&view.node)).then_some(through)
+    };
+    let yes = |what: bool| if what { "yes" } else { "no" };
+    let shown = Table::of(&streams)
+        .column("STREAM", |view| &view.stream.name)
+        .column("OWNER", |view| known(owner(&view.stream.name)))
+        .column("NODE", |view| &view.node)
+        .column("READY", |view| yes(view.stream.ready))
+        .column("FLOWING", |view| yes(view.stream.flowing))
+        .column("BITRATE", |view| known(view.stream.bitrate))
+        .column("WORKERS", |view| view.stream.legs.len())
+        .column("READERS", |view| view.stream.readers)
+        .column("AGE", |view| known((view.stream.since.0 > 0).then(|| age(now.since(view.stream.since)))))
+        .column("BALANCERS", |view| known(through(view)))
+        .column("WHY NOT", |view| view.why.as_ref().map(ToString::to_string).unwrap_or_default());
+    say(shown.table)
 }

@@ -20,8 +20,31 @@ impl Table {
         Self { rows: Vec::new() }
     }
 
+    /// A row for each of these, which is filled column by column.
+    #[must_use]
+    pub fn of<T>(items: &[T]) -> Columns<'_, T> {
+        Columns { items, table: Self { rows: vec![Vec::new(); 1 + items.len()] } }
+    }
+
     pub fn row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
+    }
+}
+
+/// A [`Table`] in the making.
+#[derive(Debug)]
+pub struct Columns<'a, T> {
+    items: &'a [T],
+    pub table: Table,
+}
+
+impl<'a, T> Columns<'a, T> {
+    /// One more on the right.
+    #[must_use]
+    pub fn column<Cell: ToString>(mut self, heading: &str, cell: impl Fn(&'a T) -> Cell) -> Self {
+        let cells = std::iter::once(heading.to_owned()).chain(self.items.iter().map(|item| cell(item).to_string()));
+        self.table.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
+        self
     }
 }
 
@@ -65,6 +88,15 @@ mod tests {
         table.row(vec!["dist-1".into(), known(Some(3))]);
         table.row(vec!["d".into(), known::<u32>(None)]);
         assert_eq!(table.to_string(), "NODE    CPU\ndist-1  3\nd       -\n");
+    }
+
+    #[test]
+    fn a_table_that_is_filled_by_columns_has_its_heading_also_without_rows() {
+        let shown = |nodes: &[(&str, u32)]| {
+            Table::of(nodes).column("NODE", |node| node.0).column("CPU", |node| node.1).table.to_string()
+        };
+        assert_eq!(shown(&[("dist-1", 3), ("d", 12)]), "NODE    CPU\ndist-1  3\nd       12\n");
+        assert_eq!(shown(&[]), "NODE  CPU\n");
     }
 
     #[test]
