@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use mtxfleet_leader::election::LeaseAnswer;
-use mtxfleet_wire::{Control, DrainRefusal, DrainView, Forgotten, MemberView, Role};
+use mtxfleet_wire::{DrainRefusal, DrainView, Forgotten};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -66,13 +66,8 @@ pub(crate) struct EventLoop {
 )]
 pub struct GossipEnded;
 
-/// An order that nothing can refuse.
-enum Waiting {
-    Control(Role, oneshot::Sender<Control>),
-    Protect(oneshot::Sender<MemberView>),
-    /// With the answer, which was found before.
-    Forget(oneshot::Sender<Forgotten>, Forgotten),
-}
+/// Answers an order that nothing can refuse.
+type Waiting = Box<dyn FnOnce(&Node)>;
 
 impl EventLoop {
     pub fn new(clock: Clock, cluster: String, node: Node, edges: Edges, pace: watch::Sender<Pace>) -> Self {
@@ -164,18 +159,7 @@ impl EventLoop {
             self.edges.fleet.cloud.as_ref().inspect(|cloud| cloud.set_acts(acts));
             self.show();
         }
-        // Who asked may have gone.
-        for waiting in std::mem::take(&mut self.controls) {
-            match waiting {
-                Waiting::Control(role, answer) => {
-                    if let Some(control) = self.node.control(role) {
-                        _ = answer.send(control.clone());
-                    }
-                }
-                Waiting::Protect(answer) => drop(answer.send(self.node.member_view())),
-                Waiting::Forget(answer, forgotten) => drop(answer.send(forgotten)),
-            }
-        }
+        self.controls.drain(..).for_each(|answer| answer(&self.node));
     }
 
     /// Copies what the HTTP API shows. Not at every event: most looks at the API are seconds apart, and in a large
@@ -233,25 +217,29 @@ impl EventLoop {
             HttpRequest::Drain { order, answer } => Event::DrainOrdered { ticket: ticket(answer), order },
             HttpRequest::Undrain { answer } => Event::UndrainOrdered { ticket: ticket(answer) },
             HttpRequest::Control { order, paused, answer } => {
-                self.controls.push(Waiting::Control(order.role, answer));
+                self.then_answer(answer, move |node| node.control(order.role).cloned());
                 Event::ControlOrdered { order, paused }
             }
             HttpRequest::Renew { order, answer } => {
-                self.controls.push(Waiting::Control(order.role, answer));
+                self.then_answer(answer, move |node| node.control(order.role).cloned());
                 Event::RenewalOrdered { order }
             }
             HttpRequest::Protect { protected, answer } => {
-                self.controls.push(Waiting::Protect(answer));
+                self.then_answer(answer, |node| Some(node.member_view()));
                 Event::ProtectOrdered { protected }
             }
             HttpRequest::Forget { stream, answer } => {
                 let was_known = self.node.remembers(self.clock.mono(), &stream);
-                let forgotten = Forgotten { node: self.node.id().clone(), was_known };
-                self.controls.push(Waiting::Forget(answer, forgotten));
+                self.then_answer(answer, move |node| Some(Forgotten { node: node.id().clone(), was_known }));
                 Event::ForgetOrdered { stream }
             }
             HttpRequest::WorkerReport(report) => Event::WorkerReport { report, via: Via::Http },
         }
+    }
+
+    /// With what the node says once it has taken the order. Who asked may have gone by then.
+    fn then_answer<T: 'static>(&mut self, to: oneshot::Sender<T>, says: impl FnOnce(&Node) -> Option<T> + 'static) {
+        self.controls.push(Box::new(|node| _ = says(node).map(|answer| to.send(answer))));
     }
 
     async fn read_machine(&mut self) {

@@ -147,45 +147,30 @@ impl<T: PartialEq> Reading<T> {
         if !self.has_password_files && self.last.as_ref() == Some(&read) {
             return None;
         }
-        let found = match &read {
-            Ok(text) => {
-                let parsed = (self.parse)(text);
-                // Of one that is wrong it is not known.
-                self.has_password_files = parsed.as_ref().map_or(true, |inventory| inventory.has_password_files);
-                news(parsed)
+        let parsed = read.as_ref().map(|text| (self.parse)(text));
+        if let Ok(parsed) = &parsed {
+            // Of one that is wrong it is not known.
+            self.has_password_files = parsed.as_ref().map_or(true, |inventory| inventory.has_password_files);
+        }
+        let (wrong, news) = match parsed {
+            Ok(Ok(inventory)) => (inventory.problems.lines().collect(), InventoryNews::Taken(Arc::new(inventory))),
+            Ok(Err(errors)) => {
+                let wrong: Vec<String> = errors.lines().collect();
+                let problems = wrong.len() as u32;
+                (wrong, InventoryNews::Refused { problems, first: errors.first() })
             }
-            Err(why) => (InventoryNews::Unavailable(why.clone()), None),
+            Err(why) => (Vec::new(), InventoryNews::Unavailable(why.clone())),
         };
         self.last = Some(read);
-        if self.told.as_ref() == Some(&found.0) {
+        if self.told.as_ref() == Some(&news) {
             return None;
         }
-        log(&found.1);
-        if let InventoryNews::Taken(inventory) = &found.0 {
+        wrong.iter().for_each(|line| tracing::error!("{line}"));
+        if let InventoryNews::Taken(inventory) = &news {
             inventory.notes().for_each(|note| tracing::warn!("{note}"));
         }
-        self.told = Some(found.0.clone());
-        Some(found.0)
-    }
-}
-
-/// With all that is wrong, for the log.
-fn news(parsed: Result<Inventory, ConfigErrors>) -> (InventoryNews, Option<ConfigErrors>) {
-    match parsed {
-        Ok(inventory) => {
-            let problems = inventory.problems.clone();
-            (InventoryNews::Taken(Arc::new(inventory)), Some(problems))
-        }
-        Err(errors) => {
-            let news = InventoryNews::Refused { problems: errors.errors().len() as u32, first: errors.first() };
-            (news, Some(errors))
-        }
-    }
-}
-
-fn log(problems: &Option<ConfigErrors>) {
-    for line in problems.iter().flat_map(ConfigErrors::lines) {
-        tracing::error!("{line}");
+        self.told = Some(news);
+        self.told.clone()
     }
 }
 

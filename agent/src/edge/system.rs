@@ -14,6 +14,7 @@ const UNANSWERED_AT_MOST: u32 = 5;
 
 /// Takes a [`MachineSample`] in some tens of microseconds; meant for once a second. (sysinfo takes no new figure of the
 /// processors within 200 ms of the last.)
+#[derive(Debug)]
 pub struct MachineSampler {
     system: Option<System>,
     recordings: Option<Disk>,
@@ -46,6 +47,7 @@ impl MachineSampler {
 }
 
 /// Looked at on a thread of its own: a network file system whose server is gone does not answer, nor return.
+#[derive(Debug)]
 struct Disk {
     looks: mpsc::Sender<()>,
     found: mpsc::Receiver<Option<u64>>,
@@ -89,12 +91,6 @@ fn memory_in_use(system: &System) -> Option<f32> {
     let total = system.total_memory();
     let used = total.saturating_sub(system.available_memory());
     (total > 0).then(|| (used as f64 / total as f64) as f32)
-}
-
-impl std::fmt::Debug for MachineSampler {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MachineSampler").finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mtxfleet_leader::OwnReport;
-use mtxfleet_wire::UnixMillis;
+use mtxfleet_wire::{Role, UnixMillis};
 
 use super::edges::{Api, Events, Files, Fleet, Server};
 use super::*;
