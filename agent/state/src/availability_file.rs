@@ -76,10 +76,7 @@ impl AvailabilityFile {
 
 fn write(path: &Path, record: &Record) -> io::Result<()> {
     let bytes = zstd::bulk::compress(&serde_json::to_vec(record)?, LEVEL)?;
-    let beside = path.with_extension("new");
-    std::fs::write(&beside, bytes)?;
-    std::fs::File::open(&beside)?.sync_all()?;
-    std::fs::rename(&beside, path)
+    super::state_file::write(path, &bytes)
 }
 
 #[cfg(test)]

@@ -85,24 +85,17 @@ impl StateDir {
         std::fs::create_dir_all(path).map_err(failed)?;
         let owner =
             std::fs::read(path.join(OWNER)).ok().and_then(|bytes| serde_json::from_slice::<Writer>(&bytes).ok());
-        let of_owner = |file: &Path| owner.clone().filter(|_| file.exists());
-        let signed = FILES
-            .map(|name| (name, path.join(name)))
-            .map(|(name, file)| (name, written_by(&file).or_else(|| of_owner(&file))));
-        let others =
-            signed.iter().filter_map(|(name, by)| by.as_ref().filter(|by| !by.is(&writer)).map(|by| (*name, by)));
-        let mut foreign: Vec<(&str, String)> = others.map(|(name, by)| (name, by.to_string())).collect();
-        let whose = match foreign.first() {
-            Some((_, other)) => Some(other.clone()),
-            None if signed.iter().any(|(_, by)| by.is_some()) => None,
+        let there = FILES.into_iter().filter(|name| path.join(name).exists());
+        let files: Vec<_> = there.map(|name| (name, written_by(&path.join(name)).or_else(|| owner.clone()))).collect();
+        let whose = match files.iter().filter_map(|(_, by)| by.as_ref()).find(|by| !by.is(&writer)) {
+            Some(other) => Some(other.to_string()),
+            None if files.iter().any(|(_, by)| by.is_some()) => None,
             None => unsigned_is_of_another(path, &writer.node),
         };
         if let Some(other) = whose {
-            let unsigned = signed.iter().filter(|(name, by)| by.is_none() && path.join(name).exists());
-            foreign.extend(unsigned.map(|(name, _)| (*name, other.clone())));
             let aside = path.join(ASIDE);
             std::fs::create_dir_all(&aside).map_err(failed)?;
-            for (name, _) in &foreign {
+            for (name, _) in files.iter().filter(|(_, by)| by.as_ref().is_none_or(|by| !by.is(&writer))) {
                 std::fs::rename(path.join(name), aside.join(name)).map_err(failed)?;
             }
             tracing::warn!(
