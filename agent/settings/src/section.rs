@@ -18,7 +18,7 @@ use super::reference::{Reference, SectionEntry};
 use super::values::Values;
 
 /// What all sections of one file share.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reader<'a> {
     text: &'a str,
     /// The fleet's settings, as `config/overlay.rs` gives them.
@@ -34,15 +34,7 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub fn new(text: &'a str, folder: PathBuf) -> Self {
-        Self {
-            text,
-            fleets: "",
-            folder,
-            is_confined: false,
-            errors: RefCell::default(),
-            reference: None,
-            values: RefCell::default(),
-        }
+        Self { text, folder, ..Self::default() }
     }
 
     /// Reads secrets from the files of the folder only: for a text that others than the operator of this machine write.
@@ -122,7 +114,7 @@ pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(&Section<'_>) -> O
 
 /// Every key that `read` asks for, with what it says of it.
 pub fn reference(read: impl FnOnce(&Section<'_>)) -> Reference {
-    let reader = Reader { reference: Some(RefCell::default()), ..Reader::new("", PathBuf::new()) };
+    let reader = Reader { reference: Some(RefCell::default()), ..Reader::default() };
     read(&reader.root(&DeTable::new()));
     reader.reference.map(RefCell::into_inner).unwrap_or_default()
 }
@@ -156,15 +148,10 @@ impl<'a> Section<'a> {
 
     pub fn table(&self, key: &'static str) -> Section<'a> {
         self.known.borrow_mut().push(key);
-        let mut section = self.absent(key);
-        if let Some(value) = self.table.and_then(|table| table.get(key)) {
-            section.at = Some(value.span());
-            match value.get_ref() {
-                DeValue::Table(table) => section.table = Some(table),
-                other => {
-                    self.wrong(key, Some(value.span()), format!("is {}; write a table [{}]", kind(other), section.path))
-                }
-            }
+        let Some(value) = self.written(key) else { return self.below(key, None) };
+        let section = self.below(key, Some(value));
+        if !section.is_there() {
+            self.refuse(key, format!("is {}; write a table [{}]", kind(value.get_ref()), section.path));
         }
         section
     }
@@ -173,32 +160,29 @@ impl<'a> Section<'a> {
     pub fn tables(&self, key: &'static str) -> Vec<Section<'a>> {
         self.known.borrow_mut().push(key);
         if self.reader.reference.is_some() {
-            let one = self.absent(key);
+            let one = self.below(key, None);
             one.entry(|entry| entry.is_repeated = true);
             return vec![one];
         }
-        let Some(value) = self.table.and_then(|table| table.get(key)) else { return Vec::new() };
+        let Some(value) = self.written(key) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            self.wrong(key, Some(value.span()), format!("is {}; write tables [[{key}]]", kind(value.get_ref())));
+            self.refuse(key, format!("is {}; write tables [[{key}]]", kind(value.get_ref())));
             return Vec::new();
         };
-        let mut sections = Vec::new();
-        for item in items.iter() {
-            let mut section = self.absent(key);
-            section.at = Some(item.span());
-            match item.get_ref() {
-                DeValue::Table(table) => {
-                    section.table = Some(table);
-                    sections.push(section);
-                }
-                other => self.wrong(key, Some(item.span()), format!("holds {}; write tables [[{key}]]", kind(other))),
-            }
+        for item in items.iter().filter(|item| !item.get_ref().is_table()) {
+            self.wrong(key, Some(item.span()), format!("holds {}; write tables [[{key}]]", kind(item.get_ref())));
         }
-        sections
+        items.iter().map(|item| self.below(key, Some(item))).filter(Section::is_there).collect()
     }
 
-    fn absent(&self, key: &str) -> Section<'a> {
-        Section { reader: self.reader, table: None, path: self.path_of(key), at: None, known: RefCell::default() }
+    /// What stands under this key as a section, which is absent where that is no table.
+    fn below(&self, key: &str, value: Option<&'a Spanned<DeValue<'a>>>) -> Section<'a> {
+        let (table, at) = (value.and_then(|value| value.get_ref().as_table()), value.map(Spanned::span));
+        Section { reader: self.reader, table, path: self.path_of(key), at, known: RefCell::default() }
+    }
+
+    fn written(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
+        self.table?.get(key)
     }
 
     /// Whether the table itself stands in the file.
@@ -218,7 +202,7 @@ impl<'a> Section<'a> {
 
     /// An error of this key that more than one value make together.
     pub fn refuse(&self, key: &str, problem: impl Into<String>) {
-        let span = self.table.and_then(|table| table.get(key)).map(Spanned::span);
+        let span = self.written(key).map(Spanned::span);
         self.wrong(key, span.or_else(|| self.at.clone()), problem.into());
     }
 

@@ -153,7 +153,7 @@ impl<'s, 'a> Key<'s, 'a> {
     /// A key that stands there with its `default` is compared like one that does not.
     fn value(&self, default: Option<&str>) -> Option<&'a Spanned<DeValue<'a>>> {
         self.section.known.borrow_mut().push(self.name);
-        let value = self.section.table.and_then(|table| table.get(self.name));
+        let value = self.section.written(self.name);
         let written = value.map(|value| plain(value.get_ref()));
         // Nobody can write a zero.
         self.section.note(self.name, written.as_deref().or(self.otherwise).or(default).unwrap_or("\0"));

@@ -27,7 +27,7 @@ impl Key<'_, '_> {
         example: &str,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Option<Vec<T>> {
-        let written = self.section.table.and_then(|table| table.get(self.name));
+        let written = self.section.written(self.name);
         let here = if written.is_some_and(|value| value.get_ref().is_array()) {
             self.list(&[example], &parse)
         } else {
