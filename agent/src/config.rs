@@ -33,18 +33,15 @@ mod log;
 mod orchestrator;
 pub(crate) mod overlay;
 
-pub use access::{Access, Tokens};
-pub use archive::Archive;
+pub use access::Access;
+use archive::Archive;
 pub use cameras::{Cameras, InventorySource};
-pub use cloud::{AwsCloud, Cloud, CloudDriver, Machine};
+pub use cloud::{Cloud, CloudDriver, Machine};
 pub use cluster::{Cluster, ClusterTls, NodeSection};
-pub use live::Changes;
 pub use log::{Log, LogFormat};
 pub use mtxfleet_access::password;
-pub use mtxfleet_node::inventory::{Camera, CameraFields, Inventory, LONGEST_INVENTORY, is_too_much, path_name};
-pub use mtxfleet_settings::{
-    ClusterKey, ConfigError, ConfigErrors, FLEET_USER, Secret, Values, cluster_key, secret, units,
-};
+pub use mtxfleet_node::inventory::{CameraFields, Inventory, LONGEST_INVENTORY};
+pub use mtxfleet_settings::{ClusterKey, ConfigErrors, Secret, Values, units};
 pub use orchestrator::{OrchestratorSection, Policies};
 pub use overlay::{FLEETS, Own};
 

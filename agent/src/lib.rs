@@ -2,10 +2,10 @@
 //!
 //! [`node`] decides and never awaits; `event_loop` awaits and decides nothing; `edge` touches the outside.
 
-pub mod command;
+mod command;
 pub mod command_line;
-pub mod config;
-pub mod edge;
+mod config;
+mod edge;
 mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;

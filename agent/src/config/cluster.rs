@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use mtxfleet_settings::addresses::{host, path};
 use mtxfleet_wire::{ClusterName, InstanceId, NodeId, Role};
 
+use super::ClusterKey;
 use super::cloud::{INSTANCE, Machine};
-use super::cluster_key::ClusterKey;
 use super::section::{Section, parsed};
 
 /// `[node]`.

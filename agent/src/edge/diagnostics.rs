@@ -16,7 +16,6 @@ use crate::node::verdict::kinds;
 /// Between two looks at where this node's own name leads.
 const LOOK_UP_EVERY: Duration = Duration::from_secs(10);
 
-#[expect(missing_debug_implementations, reason = "its finders are not, and nobody prints it")]
 pub struct Diagnostics {
     node: NodeId,
     gossip: Arc<GossipCounters>,

@@ -116,7 +116,6 @@ async fn read(path: &Path) -> Result<String, String> {
 type Parse<T> = Box<dyn Fn(&T) -> Result<Inventory, ConfigErrors> + Send + Sync>;
 
 /// What was read last, so that only changes are told: the text of a file, or the [`CameraFields`] of the registry's hash.
-#[expect(missing_debug_implementations, reason = "it holds a function, and nobody prints it")]
 pub struct Reading<T> {
     parse: Parse<T>,
     last: Option<Result<T, String>>,

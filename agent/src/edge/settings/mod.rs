@@ -43,7 +43,6 @@ const TRY_AGAIN: Duration = Duration::from_secs(60);
 /// All errors that a text would bring with it on this node.
 pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
 
-#[expect(missing_debug_implementations, reason = "it holds a function, and nobody prints it")]
 pub struct Keeper {
     pub cluster: Cluster,
     pub file: StateFile<Saved>,

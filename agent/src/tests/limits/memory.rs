@@ -6,11 +6,12 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use mediamtx_config::{Action, User};
+use mtxfleet_access::settings::Tokens;
 use mtxfleet_testing::memory::{alone, most_memory};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::config::{Access, ClusterKey, Tokens, password};
+use crate::config::{Access, ClusterKey, password};
 use crate::edge::access::{Doorman, Question};
 use crate::edge::inventory::watch_file;
 use crate::edge::mediamtx::Credentials;
