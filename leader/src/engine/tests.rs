@@ -1,7 +1,7 @@
 //! What must hold of any decision and any plan, and golden scripts of the policy.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use mtxfleet_wire::{Mono, NodeId, Role, RunId, Token, UnixMillis};
@@ -44,6 +44,21 @@ fn look(engine: &mut Engine, from: &mut u32, times: u32, snapshot: &Snapshot) ->
         last = decide();
     }
     last
+}
+
+/// As the scripts have it.
+impl fmt::Display for Decision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.outcome {
+            Outcome::Nothing => f.write_str("nothing")?,
+            Outcome::Grow { cancel, launch } => write!(f, "grow: {launch} launched, {cancel} drain(s) cancelled")?,
+            Outcome::Shrink { drain } => write!(f, "shrink: {drain} drained")?,
+        }
+        for (at, reason) in self.reasons.iter().enumerate() {
+            write!(f, "{} {reason}", if at == 0 { ":" } else { ";" })?;
+        }
+        Ok(())
+    }
 }
 
 /// Lines of `LOOKS SNAPSHOT`, each answered by the decision of its last look.

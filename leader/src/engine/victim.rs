@@ -5,7 +5,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::fmt;
 
 use mtxfleet_wire::NodeId;
 use serde::{Deserialize, Serialize};
@@ -13,24 +12,17 @@ use serde::{Deserialize, Serialize};
 use super::{Condition, NodeView};
 
 /// Why this node, and no other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum VictimReason {
+    #[error("it is not healthy")]
     Unhealthy,
+    #[error("it is to be replaced, or runs an older image: {version}")]
     OlderImage { version: String },
+    #[error("its zone {zone} has {nodes} nodes, more than its share")]
     CrowdedZone { zone: String, nodes: u32 },
+    #[error("the fewest have to move: {to_move}")]
     Cheapest { to_move: u32 },
-}
-
-impl fmt::Display for VictimReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unhealthy => f.write_str("it is not healthy"),
-            Self::OlderImage { version } => write!(f, "it is to be replaced, or runs an older image: {version}"),
-            Self::CrowdedZone { zone, nodes } => write!(f, "its zone {zone} has {nodes} nodes, more than its share"),
-            Self::Cheapest { to_move } => write!(f, "the fewest have to move: {to_move}"),
-        }
-    }
 }
 
 /// Chooses up to `count` nodes to drain, the first choice first. Fewer when too few may go.

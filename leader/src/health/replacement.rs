@@ -25,7 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeId, NodeState, Replaced, Role};
-use serde::{Deserialize, Serialize};
 
 use super::looks_split;
 use crate::cloud::{Group, Instance, InstanceState};
@@ -54,8 +53,7 @@ impl Default for ReplaceSettings {
 }
 
 /// Why a machine is to be replaced.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", tag = "reason")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplaceReason {
     /// Silent, as another node confirms.
     Dead { node: NodeId },
@@ -87,42 +85,32 @@ impl std::fmt::Display for ReplaceReason {
 }
 
 /// Why one that should be replaced is not, yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", tag = "held")]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Postponed {
     /// Too many were replaced lately.
+    #[error("{lately} were replaced lately, {at_most} may be")]
     Storm { lately: u32, at_most: u32 },
     /// So many look dead at once that it may be the network.
+    #[error("{dead} of {of} look dead: the network is doubted, not the nodes")]
     HalfDead { dead: u32, of: u32 },
     /// This node hears no other one of the whole fleet: it is the one that is cut off.
+    #[error("no other node is heard: this one is doubted, not the others")]
     Alone,
     /// The cloud keeps it.
+    #[error("the cloud protects it")]
     Protected,
     /// An operator does.
+    #[error("an operator protects it; `mtxfleet unprotect` ends that")]
     ProtectedNode,
     /// It never said which instance it is.
+    #[error("it never said which instance it is; set node.instance")]
     NoInstance,
     /// It may be the machine of this node, which does not say which instance it is.
+    #[error("it may be the machine of {node}, which does not say which instance it is (node.instance)")]
     MayBelongTo { node: NodeId },
     /// No complete listing of the group is there.
+    #[error("the cloud has not listed its group")]
     NoListing,
-}
-
-impl std::fmt::Display for Postponed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Storm { lately, at_most } => write!(f, "{lately} were replaced lately, {at_most} may be"),
-            Self::HalfDead { dead, of } => write!(f, "{dead} of {of} look dead: the network is doubted, not the nodes"),
-            Self::Alone => f.write_str("no other node is heard: this one is doubted, not the others"),
-            Self::Protected => f.write_str("the cloud protects it"),
-            Self::ProtectedNode => f.write_str("an operator protects it; `mtxfleet unprotect` ends that"),
-            Self::NoInstance => f.write_str("it never said which instance it is; set node.instance"),
-            Self::MayBelongTo { node } => {
-                write!(f, "it may be the machine of {node}, which does not say which instance it is (node.instance)")
-            }
-            Self::NoListing => f.write_str("the cloud has not listed its group"),
-        }
-    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
