@@ -370,14 +370,10 @@ impl Fleet {
 
     fn best_claims(&self, counts: impl Fn(&Member) -> bool) -> BTreeMap<StreamName, (NodeId, String)> {
         let mut best: BTreeMap<&StreamName, (Claim<'_>, &str)> = BTreeMap::new();
-        for member in self.others.values().filter(|member| counts(member)) {
+        for member in self.others().filter(|member| counts(member) && !member.is_in(NodeState::Offline)) {
             let Some(facts) = member.peer.facts.as_ref().filter(|facts| facts.role == Role::Ingestion) else {
                 continue;
             };
-            let offline = member.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Offline);
-            if offline {
-                continue;
-            }
             for stream in member.peer.streams.iter().filter(|s| s.owned && s.ready) {
                 let (flows, lives) = (stream.flowing, member.liveness == Liveness::Alive);
                 let rank = (flows && lives, flows || lives, stream.claim, &member.peer.node);

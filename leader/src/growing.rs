@@ -426,7 +426,7 @@ impl Growing {
 
     fn not_listed(&mut self, now: Mono, error: CloudError) {
         self.problem = Some(Note::CloudFailed(error));
-        self.next_listing = now + pause(self.listing_failures).max(self.settings.poll_every.min(FIRST_PAUSE));
+        self.next_listing = now + pause(self.listing_failures);
         self.listing_failures = self.listing_failures.saturating_add(1);
     }
 }

@@ -58,30 +58,18 @@ pub struct Placer {
 }
 
 /// One node's order of all cameras, the first choice first.
-#[derive(Debug, Clone)]
-struct Order {
-    /// What the camera's and the node's names come to, and which camera: 4 and 4 bytes, so that thousands of cameras on
-    /// hundreds of nodes stay small.
-    places: Vec<(u32, u32)>,
-}
+///
+/// What the camera's and the node's names come to, and which camera: 4 and 4 bytes, so that thousands of cameras on
+/// hundreds of nodes stay small.
+type Order = Vec<(u32, u32)>;
 
-impl Order {
-    fn of(node: &NodeId, cameras: &[u64]) -> Self {
-        let node = fnv1a(node.as_str().as_bytes());
-        // The upper half of the hash decides, the camera's number where two are equal.
-        let key = |(camera, at): (&u64, u64)| ((!rendezvous_hash(*camera, node) >> 32) << 32) | at;
-        let mut hashes: Vec<u64> = cameras.iter().zip(0..).map(key).collect();
-        hashes.sort_unstable();
-        Self { places: hashes.into_iter().map(|hash| ((hash >> 32) as u32, hash as u32)).collect() }
-    }
-}
-
-/// At one place, a camera that no node had earlier: whose it is to be, by the hash where two have it at the same place.
-#[derive(Debug, Clone, Copy)]
-struct Claim {
-    place: u32,
-    hash: u32,
-    node: u32,
+fn order(node: &NodeId, cameras: &[u64]) -> Order {
+    let node = fnv1a(node.as_str().as_bytes());
+    // The upper half of the hash decides, the camera's number where two are equal.
+    let key = |(camera, at): (&u64, u64)| ((!rendezvous_hash(*camera, node) >> 32) << 32) | at;
+    let mut hashes: Vec<u64> = cameras.iter().zip(0..).map(key).collect();
+    hashes.sort_unstable();
+    hashes.into_iter().map(|hash| ((hash >> 32) as u32, hash as u32)).collect()
 }
 
 const NOBODY: u32 = u32::MAX;
@@ -101,9 +89,7 @@ impl Placer {
         }
         self.orders.retain(|node, _| takers.contains(node));
         for node in takers {
-            if !self.orders.contains_key(node) {
-                self.orders.insert(node.clone(), Order::of(node, &self.keys));
-            }
+            self.orders.entry(node.clone()).or_insert_with(|| order(node, &self.keys));
         }
         let nodes: Vec<&NodeId> = takers.iter().collect();
         let placed = self.match_up(bound(self.cameras.len(), nodes.len()));
@@ -114,36 +100,25 @@ impl Placer {
     /// The node of each camera, by its number among the takers.
     fn match_up(&self, bound: usize) -> Vec<u32> {
         let mut placed = vec![NOBODY; self.cameras.len()];
-        let mut claims = vec![Claim { place: NOBODY, hash: 0, node: NOBODY }; self.cameras.len()];
         let mut loads = vec![0; self.orders.len()];
         let mut left = self.cameras.len();
-        let mut claimed = Vec::new();
         // Orders are in the order of the nodes' names; only those with room look on.
         let mut open: Vec<(u32, &Order)> = (0..).zip(self.orders.values()).collect();
         for place in 0..self.cameras.len() {
             if left == 0 {
                 break;
             }
-            for (node, order) in &open {
-                let (hash, camera) = order.places[place];
-                if placed[camera as usize] != NOBODY {
-                    continue;
+            let claims = open.iter().map(|(node, order)| (order[place], *node));
+            let mut claims: Vec<_> = claims.filter(|((_, camera), _)| placed[*camera as usize] == NOBODY).collect();
+            // Of two nodes that have a camera at the same place, the hash decides. Hashes are stored upside down: the smaller is the
+            // better. Equal ones go by the nodes' names.
+            claims.sort_unstable();
+            for ((_, camera), node) in claims {
+                if placed[camera as usize] == NOBODY {
+                    placed[camera as usize] = node;
+                    loads[node as usize] += 1;
+                    left -= 1;
                 }
-                let claim = &mut claims[camera as usize];
-                let is_first = claim.place != place as u32;
-                // Hashes are stored upside down: the smaller is the better. Equal ones go by the nodes' names.
-                if is_first || hash < claim.hash {
-                    *claim = Claim { place: place as u32, hash, node: *node };
-                }
-                if is_first {
-                    claimed.push(camera);
-                }
-            }
-            for camera in claimed.drain(..) {
-                let node = claims[camera as usize].node;
-                placed[camera as usize] = node;
-                loads[node as usize] += 1;
-                left -= 1;
             }
             open.retain(|(node, _)| loads[*node as usize] < bound);
         }

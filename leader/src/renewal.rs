@@ -40,9 +40,8 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     };
     if is_there {
         let may_go: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
-        if let Some((node, _)) = victim::choose(&may_go, 1).pop() {
-            let version = may_go.iter().find(|old| old.node == node).map(|old| old.version.clone());
-            return Some(Step::Drain { node, why: VictimReason::OlderImage { version: version.unwrap_or_default() } });
+        if let Some((node, why)) = victim::choose(&may_go, 1).pop() {
+            return Some(Step::Drain { node, why });
         }
     }
     Some(Step::Launch { from, size: seen.size().max(from + 1) })

@@ -24,8 +24,8 @@ pub enum Fitness {
 #[derive(Debug, Clone, Default)]
 pub struct Takers {
     in_use: BTreeSet<NodeId>,
-    fit_since: BTreeMap<NodeId, Mono>,
-    doubted_since: BTreeMap<NodeId, Mono>,
+    /// What each node is good for, and since when.
+    since: BTreeMap<NodeId, (Fitness, Mono)>,
 }
 
 impl Takers {
@@ -34,29 +34,20 @@ impl Takers {
     pub fn look(&mut self, now: Mono, settle: Duration, seen: &BTreeMap<NodeId, Fitness>) -> &BTreeSet<NodeId> {
         let known = |node: &NodeId| seen.get(node).is_some_and(|fitness| *fitness != Fitness::Out);
         self.in_use.retain(known);
-        self.fit_since.retain(|node, _| seen.get(node) == Some(&Fitness::Fit));
-        self.doubted_since.retain(|node, _| seen.get(node) == Some(&Fitness::InDoubt));
+        self.since.retain(|node, (fitness, _)| seen.get(node) == Some(fitness));
         let knew_nobody = self.in_use.is_empty();
         for (node, fitness) in seen {
+            let (_, since) = *self.since.entry(node.clone()).or_insert((*fitness, now));
             match fitness {
-                Fitness::Fit => {
-                    let since = *self.fit_since.entry(node.clone()).or_insert(now);
-                    if now.since(since) >= settle {
-                        self.in_use.insert(node.clone());
-                    }
-                }
-                Fitness::InDoubt => {
-                    let since = *self.doubted_since.entry(node.clone()).or_insert(now);
-                    if now.since(since) >= DOUBTED_FOR {
-                        self.in_use.remove(node);
-                    }
-                }
-                Fitness::Out => {}
+                Fitness::Fit if now.since(since) >= settle => _ = self.in_use.insert(node.clone()),
+                Fitness::InDoubt if now.since(since) >= DOUBTED_FOR => _ = self.in_use.remove(node),
+                _ => {}
             }
         }
         // Who has just started hears of the others a moment after itself, and would take all cameras for that moment.
         if knew_nobody && !self.in_use.is_empty() {
-            self.in_use.extend(self.fit_since.keys().cloned());
+            let fit = seen.iter().filter(|(_, fitness)| **fitness == Fitness::Fit);
+            self.in_use.extend(fit.map(|(node, _)| node.clone()));
         }
         &self.in_use
     }

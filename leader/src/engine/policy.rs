@@ -129,25 +129,23 @@ impl Policy {
                 refuse("per_node", format!("a node must carry more than 0 {}, not {}", rule.metric, rule.per_node));
             }
         }
-        let mut within = |key, value: f64, low: f64, high: f64| {
-            if !(low..=high).contains(&value) {
-                errors.push(PolicyError { key, problem: format!("{value} is not from {low} to {high}") });
+        for (key, value, range) in [
+            ("headroom", self.headroom, -0.5..=10.0),
+            ("spare", self.spare, SPARE),
+            ("tolerance", self.tolerance, 0.0..=0.5),
+            ("gain", self.lead.gain, 0.0..=10.0),
+            ("noise", self.lead.noise, 0.0..=100.0),
+            ("cpu_limit", self.cpu_limit.unwrap_or(1.0), 0.05..=1.0),
+        ] {
+            if !range.contains(&value) {
+                refuse(key, format!("{value} is not from {} to {}", range.start(), range.end()));
             }
-        };
-        within("headroom", self.headroom, -0.5, 10.0);
-        within("spare", self.spare, *SPARE.start(), *SPARE.end());
-        within("tolerance", self.tolerance, 0.0, 0.5);
-        within("gain", self.lead.gain, 0.0, 10.0);
-        within("noise", self.lead.noise, 0.0, 100.0);
-        if let Some(limit) = self.cpu_limit {
-            within("cpu_limit", limit, 0.05, 1.0);
         }
         if self.shrink_step == 0 {
-            errors
-                .push(PolicyError { key: "shrink_step", problem: "0 would never shrink; write 1 or more".to_owned() });
+            refuse("shrink_step", "0 would never shrink; write 1 or more".to_owned());
         }
         if self.grow_step == Some(0) {
-            errors.push(PolicyError { key: "grow_step", problem: "0 would never grow; write 1 or more".to_owned() });
+            refuse("grow_step", "0 would never grow; write 1 or more".to_owned());
         }
         let day = Duration::from_secs(86_400);
         for (key, value) in [
@@ -158,7 +156,7 @@ impl Policy {
             ("slope_window", self.lead.window),
         ] {
             if value > day {
-                errors.push(PolicyError { key, problem: "is longer than a day".to_owned() });
+                refuse(key, "is longer than a day".to_owned());
             }
         }
         errors.extend(Timetable::new(self).err().into_iter().flatten());

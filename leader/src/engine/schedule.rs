@@ -115,22 +115,13 @@ impl Timetable {
 /// A beginning in the hour that a change of the clocks skips comes as much later; one in the hour that comes twice is the
 /// first of both.
 fn holds(cron: &Cron, zone: &TimeZone, lasts: Duration, wall: UnixMillis) -> bool {
-    let Ok(now) = i64::try_from(wall.0).map_err(drop).and_then(|ms| Timestamp::from_millisecond(ms).map_err(drop))
-    else {
+    let Some(now) = i64::try_from(wall.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()) else {
         return false;
     };
-    let today = zone.to_datetime(now).date();
-    let days = lasts.as_secs() / 86_400 + 1;
-    let mut day = Some(today);
-    for _ in 0..=days {
-        let Some(date) = day else { return false };
-        if let Some(last) = last_beginning(cron, zone, date, now) {
-            let ago = now.as_millisecond().saturating_sub(last.as_millisecond());
-            return u128::try_from(ago).is_ok_and(|ago| ago < lasts.as_millis());
-        }
-        day = date.yesterday().ok();
-    }
-    false
+    let days_back = std::iter::successors(Some(zone.to_datetime(now).date()), |day| day.yesterday().ok());
+    let mut days = days_back.take(lasts.as_secs() as usize / 86_400 + 2);
+    let last = days.find_map(|day| last_beginning(cron, zone, day, now));
+    last.is_some_and(|last| now.duration_since(last).unsigned_abs() < lasts)
 }
 
 /// The last beginning of a day that is not after `now`.

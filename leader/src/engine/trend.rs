@@ -32,14 +32,14 @@ struct Sample {
 pub struct Trend {
     window: Duration,
     samples: VecDeque<Sample>,
-    /// Those that no later one has reached, the highest first.
-    peaks: VecDeque<(Mono, f64)>,
+    /// Of the last [`BACK_WITHIN`].
+    loads: Extremes<f64>,
 }
 
 impl Trend {
     #[must_use]
     pub fn new(window: Duration) -> Self {
-        Self { window, samples: VecDeque::new(), peaks: VecDeque::new() }
+        Self { window, samples: VecDeque::new(), loads: Extremes::new(BACK_WITHIN) }
     }
 
     /// `at_most` is the load with what is doubtful of it: who begins while readers are being cut knows of them by that alone.
@@ -48,15 +48,8 @@ impl Trend {
         while self.samples.front().is_some_and(|old| since_seen(&old.at) > self.window) || self.samples.len() >= MOST {
             self.samples.pop_front();
         }
-        let peak = if self.peaks.is_empty() { at_most } else { load };
-        while self.peaks.back().is_some_and(|(_, lower)| *lower <= peak) || self.peaks.len() >= MOST {
-            self.peaks.pop_back();
-        }
-        self.peaks.push_back((now, peak));
-        while self.peaks.front().is_some_and(|(at, _)| since_seen(at) > BACK_WITHIN) {
-            self.peaks.pop_front();
-        }
-        let highest = self.peaks.front().map_or(load, |(_, peak)| *peak);
+        self.loads.push(now, if self.loads.largest().is_none() { at_most } else { load });
+        let highest = self.loads.largest().unwrap_or(load);
         if self.samples.back().is_none_or(|last| since_seen(&last.at) >= SAMPLE_EVERY) {
             self.samples.push_back(Sample { at: now, load, highest });
         }

@@ -35,9 +35,8 @@ impl Outgoing {
         if instances.is_empty() {
             self.problem = None;
         }
-        let before = std::mem::take(&mut self.instances);
-        let with_size = |id: InstanceId| (before.get(&id).copied().unwrap_or(size), id);
-        self.instances = instances.into_iter().map(with_size).map(|(size, id)| (id, size)).collect();
+        let size_for = |id: &InstanceId| self.size_for(id).unwrap_or(size);
+        self.instances = instances.iter().map(|id| (id.clone(), size_for(id))).collect();
     }
 
     pub(super) fn contains(&self, instance: &InstanceId) -> bool {

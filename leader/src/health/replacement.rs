@@ -214,7 +214,7 @@ impl Replacer {
         let mut wanted = Vec::new();
         for seen in &mine {
             if let Some(reason) = ails(seen).filter(|_| !has_neighbour(seen, members)) {
-                wanted.push((target(seen, group), reason));
+                wanted.extend(target(seen, group).map(|target| (target, reason)));
             }
         }
         let (mut unheard, mut without_instance) = (0, None);
@@ -231,7 +231,6 @@ impl Replacer {
             }));
             verdict.strays = strays(&mine, group);
         }
-        wanted.retain(|(target, _)| *target != Target::Gone);
         self.settle(now, &mut wanted);
         let is_alone = members.iter().filter(|member| member.liveness == Liveness::Alive).count() < 2;
         let doubt = match is_alone {
@@ -245,12 +244,11 @@ impl Replacer {
         let ends_none = group.is_some_and(|group| group.keeps.is_some());
         let is_kept = |instance: &Instance, why: &ReplaceReason| instance.protected || ends_none && why.drains_first();
         for (target, reason) in wanted {
-            let held = |why| (reason.clone(), why);
-            match target {
-                Target::Instance(instance) if is_kept(&instance, &reason) => {
-                    verdict.held.insert(instance.id.to_string(), held(Postponed::Protected));
-                }
-                Target::Instance(instance) => {
+            let name = target.name();
+            let cleared = match target {
+                Target::Kept(_, why) => Err(why),
+                Target::Instance(instance) if is_kept(&instance, &reason) => Err(Postponed::Protected),
+                Target::Instance(Instance { id, .. }) => {
                     let doubted = match reason {
                         ReplaceReason::NeverJoined { .. } => without_instance.clone().or_else(|| doubt.clone()),
                         // Who is not heard may be cut off.
@@ -258,22 +256,17 @@ impl Replacer {
                         // One that speaks for itself is not.
                         ReplaceReason::Hopeless { .. } => None,
                     };
-                    match doubted.or_else(|| self.storm(&instance.id)) {
-                        Some(why) => {
-                            verdict.held.insert(instance.id.to_string(), held(why));
-                        }
-                        None => {
-                            if !self.heeded.contains_key(&instance.id) {
-                                self.ordered.entry(instance.id.clone()).or_insert(now);
-                            }
-                            verdict.replace.insert(instance.id, reason);
-                        }
+                    doubted.or_else(|| self.storm(&id)).map_or(Ok(id), Err)
+                }
+            };
+            match cleared {
+                Ok(instance) => {
+                    if !self.is_ordered(&instance) {
+                        self.ordered.insert(instance.clone(), now);
                     }
+                    verdict.replace.insert(instance, reason);
                 }
-                Target::Kept(node, why) => {
-                    verdict.held.insert(node.to_string(), held(why));
-                }
-                Target::Gone => {}
+                Err(why) => _ = verdict.held.insert(name, (reason, why)),
             }
         }
         verdict
@@ -348,8 +341,6 @@ enum Target {
     Instance(Instance),
     /// Nothing: why it stays.
     Kept(NodeId, Postponed),
-    /// Its instance is gone, or on its way out: the group has seen to it.
-    Gone,
 }
 
 impl Target {
@@ -357,25 +348,24 @@ impl Target {
         match self {
             Self::Instance(instance) => instance.id.to_string(),
             Self::Kept(node, _) => node.to_string(),
-            Self::Gone => String::new(),
         }
     }
 }
 
-fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Target {
+/// `None`: its instance is gone, or on its way out: the group has seen to it.
+fn target(seen: &Assessed<'_>, group: Option<&Group>) -> Option<Target> {
     let (node, id) = (seen.node(), seen.instance());
-    let Some(group) = group else { return Target::Kept(node.clone(), Postponed::NoListing) };
+    let kept = |why| Some(Target::Kept(node.clone(), why));
+    let Some(group) = group else { return kept(Postponed::NoListing) };
     let is_its_own = |instance: &&Instance| match id {
         Some(id) => instance.id == *id,
         None => instance.node.as_ref() == Some(node),
     };
     match group.present().find(is_its_own) {
-        Some(_) if seen.load().is_some_and(|load| load.protected) => {
-            Target::Kept(node.clone(), Postponed::ProtectedNode)
-        }
-        Some(instance) => Target::Instance(instance.clone()),
-        None if id.is_none() => Target::Kept(node.clone(), Postponed::NoInstance),
-        None => Target::Gone,
+        Some(_) if seen.load().is_some_and(|load| load.protected) => kept(Postponed::ProtectedNode),
+        Some(instance) => Some(Target::Instance(instance.clone())),
+        None if id.is_none() => kept(Postponed::NoInstance),
+        None => None,
     }
 }
 
