@@ -12,11 +12,11 @@ pub mod picture;
 pub mod rules;
 pub mod trace;
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use mtxfleet_wire::{Mono, UnixMillis};
 
+use frontier::Frontier;
 pub use trace::Trace;
 
 /// How a cluster behaves, whoever sizes it.
@@ -119,6 +119,36 @@ impl Outcome {
     pub fn over_share(&self) -> f64 {
         if self.viewer_seconds > 0.0 { self.over_viewer_seconds / self.viewer_seconds } else { 0.0 }
     }
+
+    /// Counts the readers of so many `seconds`, and those that `serving` nodes do not carry, where all take `needed` nodes' worth.
+    fn serve(&mut self, readers: f64, needed: f64, serving: u32, seconds: f64) {
+        let over = if needed > 0.0 { readers * (1.0 - f64::from(serving) / needed).max(0.0) } else { 0.0 };
+        self.viewer_seconds += readers * seconds;
+        self.over_viewer_seconds += over * seconds;
+        self.over_seconds += if over > 0.0 { seconds } else { 0.0 };
+    }
+}
+
+/// What the rules came to on one load, as tables and the picture show it.
+#[derive(Debug)]
+pub struct Comparison<'a> {
+    pub trace: &'a Trace,
+    pub world: &'a World,
+    /// The policy first, then its peers, fixed, and last the clairvoyant.
+    pub rows: &'a [(String, Outcome)],
+    pub frontiers: &'a [Frontier],
+    /// Which load this was.
+    pub what: &'a str,
+    /// Of what it was: `readers` or `cameras`.
+    pub unit: &'a str,
+}
+
+impl Comparison<'_> {
+    /// Of the rule whose name begins so.
+    #[must_use]
+    pub fn outcome(&self, named: &str) -> Option<&Outcome> {
+        self.rows.iter().find(|(name, _)| name.starts_with(named)).map(|(_, outcome)| outcome)
+    }
 }
 
 /// Runs `rule` over `trace`, from a cluster that fits its first moment.
@@ -133,7 +163,7 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
     let lag = (world.lag.as_secs_f64() / step).round() as usize;
     let mut serving = start;
     // When each launch is ready and each drain is over, the earliest first.
-    let (mut launching, mut draining) = (VecDeque::<Mono>::new(), VecDeque::<Mono>::new());
+    let (mut launching, mut draining) = (Vec::<Mono>::new(), Vec::<Mono>::new());
     let needed = world.needed(trace);
     let said = |series: &Option<trace::Series>| series.as_ref().map(trace::Series::said);
     let (readers_said, bandwidth, cpu) = (trace.readers.said(), said(&trace.bandwidth), said(&trace.cpu));
@@ -141,13 +171,9 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
     for (at, readers) in trace.readers.values.iter().copied().enumerate() {
         let since = trace.step * u32::try_from(at).unwrap_or(u32::MAX);
         let now = Mono(since);
-        while launching.front().is_some_and(|ready| *ready <= now) {
-            launching.pop_front();
-            serving += 1;
-        }
-        while draining.front().is_some_and(|over| *over <= now) {
-            draining.pop_front();
-        }
+        let ready = launching.partition_point(|ready| *ready <= now);
+        serving += launching.drain(..ready).len() as u32;
+        draining.retain(|over| *over > now);
         let then = at.saturating_sub(lag);
         let figure = |said: &Option<Vec<Option<f64>>>| said.as_ref().and_then(|said| said[then]);
         let silent = |said: &Option<Vec<Option<f64>>>| said.as_ref().is_some_and(|said| said[then].is_none());
@@ -164,9 +190,7 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         };
         let wish = rule.wish(now, seen);
         let cancel = wish.cancel.min(seen.draining);
-        for _ in 0..cancel {
-            draining.pop_back();
-        }
+        draining.truncate(draining.len() - cancel as usize);
         serving += cancel;
         outcome.cancelled += cancel;
         let room = world.max.saturating_sub(serving + launching.len() as u32);
@@ -174,9 +198,7 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         launching.extend((0..launch).map(|_| now + world.lead));
         outcome.launches += launch;
         let stop = wish.drain.min(launching.len() as u32);
-        for _ in 0..stop {
-            launching.pop_back();
-        }
+        launching.truncate(launching.len() - stop as usize);
         let drain = (wish.drain - stop).min(serving.saturating_sub(world.min));
         outcome.moved += readers / f64::from(serving.max(1)) * f64::from(drain);
         serving -= drain;
@@ -184,20 +206,12 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         outcome.drains += drain;
 
         let paid = serving + (launching.len() + draining.len()) as u32;
-        let over = over(readers, needed[at], serving);
         outcome.node_hours += f64::from(paid) * step / 3_600.0;
-        outcome.viewer_seconds += readers * step;
-        outcome.over_viewer_seconds += over * step;
-        outcome.over_seconds += if over > 0.0 { step } else { 0.0 };
+        outcome.serve(readers, needed[at], serving, step);
         outcome.paid.push(paid);
         outcome.serving.push(serving);
     }
     outcome
-}
-
-/// Readers that `serving` nodes do not carry, where all take `needed` nodes' worth.
-fn over(readers: f64, needed: f64, serving: u32) -> f64 {
-    if needed > 0.0 { readers * (1.0 - f64::from(serving) / needed).max(0.0) } else { 0.0 }
 }
 
 #[cfg(test)]

@@ -2,14 +2,11 @@
 //! takes them, and `--set help` shows them. A new key is a field of [`Policy`] and a line here.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use mtxfleet_leader::engine::{Metric, Policy, Schedule};
-use mtxfleet_settings::section::{Reader, Section};
-use mtxfleet_settings::{ConfigErrors, units};
-
-use super::schedule;
+use mtxfleet_leader::engine::{Metric, Policy};
+use mtxfleet_settings::section::Section;
+use mtxfleet_settings::units;
 
 pub(crate) struct Key {
     pub(crate) name: &'static str,
@@ -69,23 +66,6 @@ pub(super) fn read(section: &Section<'_>, mut policy: Policy, shown_min: &str) -
         is_good &= key.read(section, &mut policy, shown_min).is_some();
     }
     is_good.then_some(policy)
-}
-
-/// `[[schedules]]` of a file that has the keys of one policy and no sections, as `mtxfleet simulate` takes it, too.
-///
-/// # Errors
-/// All that cannot be read of them. What they are worth is for [`Policy::errors`] to say.
-pub(crate) fn schedules(text: &str, file_name: &str) -> Result<Vec<Schedule>, ConfigErrors> {
-    let (document, _) = toml::de::DeTable::parse_recoverable(text);
-    let reader = Reader::new(text, PathBuf::new());
-    let root = reader.root(document.get_ref());
-    let sections = root.tables("schedules");
-    let any = |section: &Section<'_>| schedule(section, 0..=u32::MAX.into(), f64::MIN..=f64::MAX);
-    let schedules: Vec<Schedule> = sections.iter().filter_map(any).collect();
-    drop(sections);
-    root.ignore();
-    let errors = reader.finish();
-    if errors.is_empty() { Ok(schedules) } else { Err(ConfigErrors::new(file_name, errors)) }
 }
 
 impl Key {

@@ -50,7 +50,7 @@ pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Opti
 }
 
 /// `[[ingestion.schedule]]`, `[[distribution.schedule]]`. `nodes` and `spare`: what may be written.
-pub fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclusive<f64>) -> Option<Schedule> {
+fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclusive<f64>) -> Option<Schedule> {
     section.about("Other bounds at certain times.");
     let text = |text: &str| Ok(text.to_owned());
     let name = section.key("name", "Named in decisions.").required("match day", text);
@@ -86,31 +86,40 @@ pub fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeI
 ///
 /// # Errors
 /// Every error of the section.
-pub fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Result<Policy, ConfigErrors> {
-    let (document, syntax) = toml::de::DeTable::parse_recoverable(text);
+fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Result<Policy, ConfigErrors> {
+    read_part(text, file_name, |root| {
+        let cluster = root.table("cluster");
+        let min = match role {
+            Role::Ingestion => "min_ingestion",
+            Role::Distribution => "min_distribution",
+        };
+        // A section alone says nothing of the cluster; in a whole file the key has its default.
+        let least = cluster.is_there().then(|| cluster.key(min, "").integer(defaults.min.into(), 0..=1000));
+        cluster.ignore();
+        let section = root.table(role.as_str());
+        if role == Role::Distribution {
+            section.leave(&["source", "relay_max_streams"]);
+        }
+        policy(&section, role, defaults, least.flatten().map(|nodes| nodes as u32))
+    })
+}
+
+/// `[[schedules]]` of a file that has the keys of one policy and no sections, as `mtxfleet simulate` takes it, too.
+///
+/// # Errors
+/// All that cannot be read of them. What they are worth is for [`Policy::errors`] to say.
+fn schedules(text: &str, file_name: &str) -> Result<Vec<Schedule>, ConfigErrors> {
+    let any = |section: &Section<'_>| schedule(section, 0..=u32::MAX.into(), f64::MIN..=f64::MAX);
+    read_part(text, file_name, |root| Some(root.tables("schedules").iter().filter_map(any).collect()))
+}
+
+/// What `read` asks for of a text that is valid TOML; other keys at its top are not looked at.
+fn read_part<T>(text: &str, file_name: &str, read: impl FnOnce(&Section<'_>) -> Option<T>) -> Result<T, ConfigErrors> {
+    let (document, _) = toml::de::DeTable::parse_recoverable(text);
     let reader = Reader::new(text, PathBuf::new());
-    for error in &syntax {
-        reader.syntax(error);
-    }
     let root = reader.root(document.get_ref());
-    let cluster = root.table("cluster");
-    let min = match role {
-        Role::Ingestion => "min_ingestion",
-        Role::Distribution => "min_distribution",
-    };
-    // A section alone says nothing of the cluster; in a whole file the key has its default.
-    let least = if cluster.is_there() { cluster.key(min, "").integer(defaults.min.into(), 0..=1000) } else { None };
-    let least = least.map(|nodes| nodes as u32);
-    cluster.ignore();
-    let section = root.table(role.as_str());
-    if role == Role::Distribution {
-        section.leave(&["source", "relay_max_streams"]);
-    }
-    let read = policy(&section, role, defaults, least);
-    drop(section);
+    let part = read(&root);
     root.ignore();
-    match (read, reader.finish()) {
-        (Some(policy), errors) if errors.is_empty() => Ok(policy),
-        (_, errors) => Err(ConfigErrors::new(file_name, errors)),
-    }
+    let errors = reader.finish();
+    part.filter(|_| errors.is_empty()).ok_or_else(|| ConfigErrors::new(file_name, errors))
 }

@@ -7,40 +7,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mtxfleet_leader::engine::{Engine, Metric, Policy};
 use mtxfleet_leader::simulation::frontier::{Frontier, RESERVES, TARGETS, sweep, with_reserve};
-use mtxfleet_leader::simulation::picture::{self, Picture};
 use mtxfleet_leader::simulation::rules::{Fixed, Hpa, Own, TargetTracking};
-use mtxfleet_leader::simulation::{Outcome, Trace, World, clairvoyant, run, run_from};
+use mtxfleet_leader::simulation::{Comparison, Outcome, Trace, World, clairvoyant, picture, run, run_from};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
 use mtxfleet_settings::units;
 use mtxfleet_terminal::output::say;
 use mtxfleet_wire::{Role, text_of};
 use report::Report;
 
-use crate::keys::schedules;
-use crate::policy_of;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum SimulatedRole {
-    Ingestion,
-    Distribution,
-}
-
-impl From<SimulatedRole> for Role {
-    fn from(role: SimulatedRole) -> Self {
-        match role {
-            SimulatedRole::Ingestion => Self::Ingestion,
-            SimulatedRole::Distribution => Self::Distribution,
-        }
-    }
-}
+use crate::{policy_of, schedules};
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {
     /// Whose policy, and what the load is: cameras, or viewers and workers.
-    #[arg(long, value_enum, default_value = "distribution")]
-    role: SimulatedRole,
+    #[arg(long, value_parser = role(), default_value = "distribution")]
+    role: Role,
     /// An agent's configuration, or only the role's section of it: the policy there is simulated.
     #[arg(long, value_name = "FILE")]
     policy: Option<PathBuf>,
@@ -109,24 +93,16 @@ impl Simulate {
             ("clairvoyant".to_owned(), clairvoyant::run(&trace, &world)),
         ];
         let frontiers = if self.frontier { frontiers(&policy, &trace, &world) } else { Vec::new() };
-        let report = Report {
-            what: &what,
-            unit: self.unit(),
-            peak: trace.peak(),
-            world: &world,
-            price: self.price,
-            rows: &rows,
-            frontiers: &frontiers,
-        };
+        let (trace, world, unit) = (&trace, &world, self.unit());
+        let comparison = Comparison { trace, world, rows: &rows, frontiers: &frontiers, what: &what, unit };
+        let report = Report { of: &comparison, price: self.price };
         if self.json {
             say(report.json()? + "\n")?;
         } else {
             say(report.text())?;
         }
         if let Some(file) = &self.svg {
-            let (trace, world, unit) = (&trace, &world, self.unit());
-            let picture = Picture { trace, world, rows: &rows, frontiers: &frontiers, what: &what, unit };
-            std::fs::write(file, picture::draw(&picture))
+            std::fs::write(file, picture::draw(&comparison))
                 .with_context(|| format!("cannot write {}", file.display()))?;
             if !self.json {
                 say(format!("\n{} is drawn\n", file.display()))?;
@@ -145,8 +121,7 @@ impl Simulate {
             let (trace, _) = self.trace(seed)?;
             let policy = self.policy(&trace)?;
             let world = self.world(&policy);
-            let swept = |at: f64| Box::new(own(with_reserve(&policy, at))) as _;
-            let own = sweep(("mtxfleet", "reserve"), &RESERVES, &trace, &world, swept);
+            let own = reserves("mtxfleet", &policy, &trace, &world);
             let hpa = hpas(&trace, &world);
             report::seed(&mut table, &seed.to_string(), &own, &hpa);
             all.push(own);
@@ -159,28 +134,25 @@ impl Simulate {
     }
 
     fn world(&self, policy: &Policy) -> World {
-        let per_node = |wanted: [Metric; 2]| policy.metrics.iter().find(|rule| wanted.contains(&rule.metric));
+        let rule = |wanted: [Metric; 2]| policy.metrics.iter().find(|rule| wanted.contains(&rule.metric));
+        let per_node = |wanted| rule(wanted).map_or(f64::INFINITY, |rule| rule.per_node);
+        let schedules = || policy.schedules.iter();
         World {
             lead: self.lead.unwrap_or(policy.lead.assumed),
             lag: self.lag,
             drain: self.drain,
-            per_node: per_node([Metric::Readers, Metric::Cameras]).map_or(f64::INFINITY, |rule| rule.per_node),
-            bandwidth_per_node: per_node([Metric::Outbound, Metric::Inbound])
-                .map_or(f64::INFINITY, |rule| rule.per_node),
+            per_node: per_node([Metric::Readers, Metric::Cameras]),
+            bandwidth_per_node: per_node([Metric::Outbound, Metric::Inbound]),
             // A schedule may ask for less than the policy's least, and for more than its most; the world lets it.
-            min: policy.schedules.iter().filter_map(|schedule| schedule.min).fold(policy.min, u32::min),
-            max: policy
-                .schedules
-                .iter()
-                .filter_map(|schedule| schedule.max.max(schedule.min))
-                .fold(policy.max, u32::max),
+            min: schedules().filter_map(|schedule| schedule.min).fold(policy.min, u32::min),
+            max: schedules().filter_map(|schedule| schedule.max.max(schedule.min)).fold(policy.max, u32::max),
         }
     }
 
     fn unit(&self) -> &'static str {
         match self.role {
-            SimulatedRole::Ingestion => "cameras",
-            SimulatedRole::Distribution => "readers",
+            Role::Ingestion => "cameras",
+            Role::Distribution => "readers",
         }
     }
 
@@ -192,15 +164,15 @@ impl Simulate {
         }
         let weeks = range("--weeks", &self.weeks, 52)?;
         let (first, last) = (*weeks.start() as u32, *weeks.end() as u32);
-        let usual = if self.role == SimulatedRole::Ingestion { 300.0 } else { 800.0 };
+        let usual = if self.role == Role::Ingestion { 300.0 } else { 800.0 };
         let peak = self.peak.unwrap_or(usual);
         if !(1.0..=1e7).contains(&peak) {
             anyhow::bail!("--peak {peak}: write a number of {}, from 1 to 10000000", self.unit());
         }
         let what = format!("generated weeks {first} to {last} of seed {seed}");
         let trace = match self.role {
-            SimulatedRole::Ingestion => Trace::cameras(seed, first..=last, peak),
-            SimulatedRole::Distribution => Trace::weeks(seed, first..=last, peak),
+            Role::Ingestion => Trace::cameras(seed, first..=last, peak),
+            Role::Distribution => Trace::weeks(seed, first..=last, peak),
         };
         Ok((trace, what))
     }
@@ -208,8 +180,8 @@ impl Simulate {
     /// The role's defaults.
     fn base_policy(&self) -> Policy {
         match self.role {
-            SimulatedRole::Ingestion => ingestion_orchestrator::policy(),
-            SimulatedRole::Distribution => distribution_orchestrator::policy(),
+            Role::Ingestion => ingestion_orchestrator::policy(),
+            Role::Distribution => distribution_orchestrator::policy(),
         }
     }
 
@@ -223,7 +195,7 @@ impl Simulate {
             let table: toml::Table = text.parse().with_context(|| format!("{} is no valid TOML", file.display()))?;
             let has_sections = table.values().any(toml::Value::is_table);
             if has_sections {
-                let read = policy_of(&text, &file.display().to_string(), self.role.into(), policy.clone());
+                let read = policy_of(&text, &file.display().to_string(), self.role, policy.clone());
                 read.map_or_else(|wrong| errors.extend(wrong.lines()), |read| policy = read);
             }
             // Without sections it has the keys alone, and schedules as [[schedules]].
@@ -267,8 +239,17 @@ impl Simulate {
     }
 }
 
+fn role() -> impl TypedValueParser<Value = Role> {
+    let names = PossibleValuesParser::new(["ingestion", "distribution"]);
+    names.map(|name| if name == "ingestion" { Role::Ingestion } else { Role::Distribution })
+}
+
 fn own(policy: Policy) -> Own {
     Engine::new(policy).map(Own::new).expect("checked when it was read")
+}
+
+fn reserves(name: &'static str, policy: &Policy, trace: &Trace, world: &World) -> Frontier {
+    sweep((name, "reserve"), &RESERVES, trace, world, |at| Box::new(own(with_reserve(policy, at))))
 }
 
 fn hpas(trace: &Trace, world: &World) -> Frontier {
@@ -279,10 +260,9 @@ fn frontiers(policy: &Policy, trace: &Trace, world: &World) -> Vec<Frontier> {
     let mut blind = policy.clone();
     blind.lead.gain = 0.0;
     let aws = |at: f64| Box::new(TargetTracking::new(at, world.min, world.max)) as _;
-    let with = |policy: &Policy, at: f64| Box::new(own(with_reserve(policy, at))) as _;
     vec![
-        sweep(("mtxfleet", "reserve"), &RESERVES, trace, world, |at| with(policy, at)),
-        sweep(("mtxfleet without slope", "reserve"), &RESERVES, trace, world, |at| with(&blind, at)),
+        reserves("mtxfleet", policy, trace, world),
+        reserves("mtxfleet without slope", &blind, trace, world),
         hpas(trace, world),
         sweep(("AWS target tracking", "target"), &TARGETS, trace, world, aws),
     ]

@@ -1,6 +1,6 @@
 //! The cheapest that could be done by one who knows the future, with the same lead and the same drain.
 
-use super::{Outcome, Trace, World, over};
+use super::{Outcome, Trace, World};
 
 /// Never over capacity, at the least cost.
 ///
@@ -17,55 +17,34 @@ pub fn run(trace: &Trace, world: &World) -> Outcome {
     let most = needed.iter().copied().max().unwrap_or_default();
     let mut outcome = Outcome { paid: vec![0; needed.len()], serving: vec![0; needed.len()], ..Outcome::default() };
     for layer in 1..=most {
-        let mut end_of_last: Option<usize> = None;
-        let mut at = 0;
-        while at < needed.len() {
-            if needed[at] < layer {
-                at += 1;
+        let mut end = 0;
+        for stretch in needed.chunk_by(|a, b| (*a < layer) == (*b < layer)) {
+            let begin = end;
+            end += stretch.len();
+            // Those there at the beginning are given to every rule.
+            let (was_needed, will_be_needed) = (begin > 0, end < needed.len());
+            let is_bridged = was_needed && will_be_needed && stretch.len() <= lead + drain;
+            if stretch[0] >= layer || is_bridged {
+                fill(&mut outcome.paid, begin..end);
+                fill(&mut outcome.serving, begin..end);
                 continue;
             }
-            let end = (at..needed.len()).find(|later| needed[*later] < layer).unwrap_or(needed.len());
-            fill(&mut outcome.paid, at..end);
-            fill(&mut outcome.serving, at..end);
-            // Those there at the beginning are given to every rule.
-            if at > 0 {
-                match end_of_last {
-                    Some(last) if at - last <= lead + drain => {
-                        fill(&mut outcome.paid, last..at);
-                        fill(&mut outcome.serving, last..at);
-                    }
-                    last => {
-                        fill(&mut outcome.paid, at.saturating_sub(lead)..at);
-                        outcome.launches += 1;
-                        if let Some(last) = last {
-                            leave(&mut outcome, trace, last, drain);
-                        }
-                    }
-                }
+            if was_needed {
+                fill(&mut outcome.paid, begin..(begin + drain).min(end));
+                outcome.drains += 1;
+                outcome.moved += trace.readers.values[begin] / f64::from(outcome.serving[begin] + 1);
             }
-            end_of_last = Some(end);
-            at = end;
-        }
-        if let Some(last) = end_of_last.filter(|last| *last < needed.len()) {
-            leave(&mut outcome, trace, last, drain);
+            if will_be_needed {
+                fill(&mut outcome.paid, end.saturating_sub(lead)..end);
+                outcome.launches += 1;
+            }
         }
     }
-    for ((readers, worth), serving) in trace.readers.values.iter().zip(&worth).zip(&outcome.serving) {
-        let over = over(*readers, *worth, *serving);
-        outcome.viewer_seconds += readers * step;
-        outcome.over_viewer_seconds += over * step;
-        outcome.over_seconds += if over > 0.0 { step } else { 0.0 };
+    for (at, readers) in trace.readers.values.iter().enumerate() {
+        outcome.serve(*readers, worth[at], outcome.serving[at], step);
     }
     outcome.node_hours = outcome.paid.iter().map(|nodes| f64::from(*nodes)).sum::<f64>() * step / 3_600.0;
     outcome
-}
-
-/// A layer that is not needed from `last` on.
-fn leave(outcome: &mut Outcome, trace: &Trace, last: usize, drain: usize) {
-    let end = (last + drain).min(outcome.paid.len());
-    fill(&mut outcome.paid, last..end);
-    outcome.drains += 1;
-    outcome.moved += trace.readers.values[last] / f64::from(outcome.serving[last] + 1);
 }
 
 fn fill(nodes: &mut [u32], range: std::ops::Range<usize>) {

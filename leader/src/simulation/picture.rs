@@ -5,22 +5,7 @@
 
 use std::fmt::Write as _;
 
-use super::frontier::Frontier;
-use super::{Outcome, Trace, World};
-
-/// What is drawn.
-#[derive(Debug)]
-pub struct Picture<'a> {
-    pub trace: &'a Trace,
-    pub world: &'a World,
-    /// The policy first, then its peers, fixed, and last the clairvoyant.
-    pub rows: &'a [(String, Outcome)],
-    pub frontiers: &'a [Frontier],
-    /// Which load this was.
-    pub what: &'a str,
-    /// Of what it was: `readers` or `cameras`.
-    pub unit: &'a str,
-}
+use super::{Comparison, World};
 
 const WIDTH: f64 = 1100.0;
 const HEIGHT: f64 = 760.0;
@@ -54,16 +39,16 @@ impl Panel {
 }
 
 #[must_use]
-pub fn draw(picture: &Picture<'_>) -> String {
+pub fn draw(compared: &Comparison<'_>) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          font-family=\"DejaVu Sans, Helvetica, Arial, sans-serif\" font-size=\"13\" fill=\"#1d2a3f\">\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"#ffffff\"/>\n"
     );
-    headline(&mut svg, picture);
-    day(&mut svg, picture);
-    bars(&mut svg, picture);
-    frontier(&mut svg, picture);
+    headline(&mut svg, compared);
+    day(&mut svg, compared);
+    bars(&mut svg, compared);
+    frontier(&mut svg, compared);
     svg.push_str("</svg>\n");
     svg
 }
@@ -86,20 +71,16 @@ fn path(svg: &mut String, points: &[(f64, f64)], more: &str) {
     let _ = writeln!(svg, "\" {more}/>");
 }
 
-fn row<'a>(picture: &Picture<'a>, named: &str) -> Option<&'a (String, Outcome)> {
-    picture.rows.iter().find(|row| row.0.starts_with(named))
-}
-
-fn headline(svg: &mut String, picture: &Picture<'_>) {
-    let (Some((_, own)), Some((_, fixed))) = (picture.rows.first(), row(picture, "fixed")) else { return };
+fn headline(svg: &mut String, compared: &Comparison<'_>) {
+    let (Some((_, own)), Some(fixed)) = (compared.rows.first(), compared.outcome("fixed")) else { return };
     let saved = (1.0 - own.node_hours / fixed.node_hours.max(f64::MIN_POSITIVE)) * 100.0;
     let (by, which) = if saved < 0.0 { (-saved, "more") } else { (saved, "less") };
     let title = format!("mtxfleet pays {by:.0} % {which} than a cluster fixed for the peak");
     text(svg, (40.0, 42.0), "font-size=\"24\" font-weight=\"bold\"", &title);
-    let (World { per_node, lead, .. }, unit) = (picture.world, picture.unit);
+    let (World { per_node, lead, .. }, unit) = (compared.world, compared.unit);
     let below = format!(
         "{}; {per_node:.0} {unit} a node, {} s from launch to service; {:.4} % of {unit}-seconds over capacity",
-        picture.what,
+        compared.what,
         lead.as_secs(),
         own.over_share() * 100.0
     );
@@ -107,17 +88,17 @@ fn headline(svg: &mut String, picture: &Picture<'_>) {
 }
 
 /// The day of the highest peak, from midnight to midnight where the trace has all of it; by the clock, in UTC.
-fn day(svg: &mut String, picture: &Picture<'_>) {
-    let (Some((_, own)), Some((_, fixed)), Some((_, bound))) =
-        (picture.rows.first(), row(picture, "fixed"), picture.rows.last())
+fn day(svg: &mut String, compared: &Comparison<'_>) {
+    let (Some((_, own)), Some(fixed), Some((_, bound))) =
+        (compared.rows.first(), compared.outcome("fixed"), compared.rows.last())
     else {
         return;
     };
-    let readers = &picture.world.needed(picture.trace);
-    let step = picture.trace.step.as_secs_f64();
+    let readers = &compared.world.needed(compared.trace);
+    let step = compared.trace.step.as_secs_f64();
     let a_day = ((86_400.0 / step) as usize).min(readers.len());
     let peak = (0..readers.len()).max_by(|a, b| readers[*a].total_cmp(&readers[*b])).unwrap_or_default();
-    let clock = |at: usize| (picture.trace.start.0 as f64 / 1e3 + at as f64 * step) / 3_600.0 % 24.0;
+    let clock = |at: usize| (compared.trace.start.0 as f64 / 1e3 + at as f64 * step) / 3_600.0 % 24.0;
     let since_midnight = (clock(peak) * 3_600.0 / step).round() as usize;
     let first = peak.saturating_sub(since_midnight).min(readers.len() - a_day);
     let shown = first..first + a_day;
@@ -169,7 +150,7 @@ fn day(svg: &mut String, picture: &Picture<'_>) {
     path(svg, &stairs(&own.paid), &format!("fill=\"none\" stroke=\"{}\" stroke-width=\"2.5\"", COLOURS[0]));
     let dashed = format!("fill=\"none\" stroke=\"{}\" stroke-width=\"2.5\" stroke-dasharray=\"9 5\"", COLOURS[3]);
     path(svg, &stairs(&fixed.paid), &dashed);
-    let needed = format!("needed by {}", picture.unit);
+    let needed = format!("needed by {}", compared.unit);
     let legend = [
         (COLOURS[3], "fixed for the peak"),
         (COLOURS[0], "mtxfleet, paid"),
@@ -184,12 +165,12 @@ fn day(svg: &mut String, picture: &Picture<'_>) {
 }
 
 /// Cost of each rule as it was set, and how much was over capacity then.
-fn bars(svg: &mut String, picture: &Picture<'_>) {
-    let Some((_, bound)) = picture.rows.last() else { return };
+fn bars(svg: &mut String, compared: &Comparison<'_>) {
+    let Some((_, bound)) = compared.rows.last() else { return };
     text(svg, (40.0, 452.0), "font-weight=\"bold\"", "Cost: node-hours, in times the clairvoyant's");
-    let costs = || picture.rows.iter().map(|(_, outcome)| outcome.node_hours / bound.node_hours.max(1e-9));
+    let costs = || compared.rows.iter().map(|(_, outcome)| outcome.node_hours / bound.node_hours.max(1e-9));
     let most = costs().fold(1.0, f64::max);
-    for (at, ((name, outcome), cost)) in picture.rows.iter().zip(costs()).enumerate() {
+    for (at, ((name, outcome), cost)) in compared.rows.iter().zip(costs()).enumerate() {
         let y = 474.0 + at as f64 * 52.0;
         let width = cost / most * 300.0;
         text(svg, (40.0, y + 8.0), "", name);
@@ -207,8 +188,8 @@ fn bars(svg: &mut String, picture: &Picture<'_>) {
 }
 
 /// Cost to the right, what was over capacity upwards on a logarithmic scale: lower and further left is better.
-fn frontier(svg: &mut String, picture: &Picture<'_>) {
-    let frontiers = picture.frontiers;
+fn frontier(svg: &mut String, compared: &Comparison<'_>) {
+    let frontiers = compared.frontiers;
     if frontiers.is_empty() {
         text(svg, (620.0, 452.0), "fill=\"#5b6b84\"", "--frontier shows cost against service");
         return;
@@ -227,7 +208,7 @@ fn frontier(svg: &mut String, picture: &Picture<'_>) {
         text(svg, at, "text-anchor=\"middle\" fill=\"#5b6b84\"", &format!("{cost:.2}"));
         cost += 0.25;
     }
-    let axis = format!("{}-seconds over capacity, against times the clairvoyant's cost", picture.unit);
+    let axis = format!("{}-seconds over capacity, against times the clairvoyant's cost", compared.unit);
     text(svg, (panel.left, panel.top + panel.height + 40.0), "font-size=\"12\" fill=\"#5b6b84\"", &axis);
     text(svg, (880.0, panel.top + 8.0), "font-size=\"12\" fill=\"#5b6b84\"", "cost at 0.01 % over capacity");
     let inside = |x: f64, y: f64| (panel.x.0..=panel.x.1).contains(&x) && (panel.y.0..=panel.y.1).contains(&y);

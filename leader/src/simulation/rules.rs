@@ -6,25 +6,18 @@ use std::time::Duration;
 use mtxfleet_wire::Mono;
 
 use super::{Look, Rule, Wish};
-use crate::engine::{Decision, Engine, Load, Metric, MetricRule, Outcome, Snapshot};
+use crate::engine::{Engine, Load, Metric, MetricRule, Outcome, Snapshot};
 
 /// mtxfleet's own engine, as the agents run it.
 #[derive(Debug)]
 pub struct Own {
     engine: Engine,
-    last: Option<Decision>,
 }
 
 impl Own {
     #[must_use]
     pub fn new(engine: Engine) -> Self {
-        Self { engine, last: None }
-    }
-
-    /// What was decided last, with its reasons.
-    #[must_use]
-    pub fn last(&self) -> Option<&Decision> {
-        self.last.as_ref()
+        Self { engine }
     }
 }
 
@@ -52,10 +45,7 @@ impl Rule for Own {
             wall: seen.wall,
             ..Snapshot::default()
         };
-        let decision = self.engine.decide(now, &snapshot);
-        let outcome = decision.outcome;
-        self.last = Some(decision);
-        match outcome {
+        match self.engine.decide(now, &snapshot).outcome {
             Outcome::Nothing => Wish::default(),
             Outcome::Grow { cancel, launch } => Wish { cancel, launch, drain: 0 },
             Outcome::Shrink { drain } => Wish { drain, ..Wish::default() },

@@ -236,7 +236,7 @@ fn a_picture_can_be_drawn_of_any_trace() {
             ("clairvoyant".to_owned(), clairvoyant::run(&trace, &world)),
         ];
         let (what, unit) = ("a <test>", "readers");
-        let picture = picture::Picture { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit };
+        let picture = Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit };
         let svg = picture::draw(&picture);
         assert!(svg.starts_with("<svg") && svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"));
         assert!(svg.contains("fixed &lt;&amp;&gt;"));
@@ -255,8 +255,7 @@ fn a_picture_goes_by_the_clock_and_names_what_is_carried() {
         .map(|name| (name.to_owned(), run_from(2, &trace, &world, &mut Fixed)))
         .collect();
     let (what, unit) = ("a test", "cameras");
-    let svg =
-        picture::draw(&picture::Picture { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit });
+    let svg = picture::draw(&Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &[], what, unit });
     let hours: Vec<&str> = svg.split('>').filter_map(|part| part.strip_suffix(":00</text")).collect();
     assert_eq!(hours, ["00", "04", "08", "12", "16", "20", "00"]);
     assert!(svg.contains("cameras a node") && !svg.contains("readers"), "{svg}");

@@ -105,11 +105,6 @@ impl Trace {
     pub fn peak(&self) -> f64 {
         self.readers.values.iter().copied().fold(0.0, f64::max)
     }
-
-    #[must_use]
-    pub fn seconds(&self) -> f64 {
-        self.readers.values.len() as f64 * self.step.as_secs_f64()
-    }
 }
 
 /// A crowd that comes for something, stays, and goes.

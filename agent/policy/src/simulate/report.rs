@@ -1,7 +1,7 @@
 //! What a simulation came to, as tables and as JSON.
 
 use mtxfleet_leader::simulation::frontier::{Frontier, Point};
-use mtxfleet_leader::simulation::{Outcome, World};
+use mtxfleet_leader::simulation::{Comparison, Outcome, World};
 use mtxfleet_settings::units;
 use mtxfleet_terminal::table::Table;
 use serde_json::json;
@@ -14,37 +14,23 @@ const EQUAL: f64 = 0.0015;
 
 #[derive(Debug)]
 pub(super) struct Report<'a> {
-    /// Which load it was.
-    pub what: &'a str,
-    /// What it is counted in.
-    pub unit: &'static str,
-    pub peak: f64,
-    pub world: &'a World,
+    pub of: &'a Comparison<'a>,
     /// Money an hour of a node costs.
     pub price: f64,
-    /// The policy first, the clairvoyant last.
-    pub rows: &'a [(String, Outcome)],
-    pub frontiers: &'a [Frontier],
 }
 
 impl Report<'_> {
     fn node_hours(&self, named: &str) -> f64 {
-        self.rows.iter().find(|row| row.0.starts_with(named)).map_or(0.0, |row| row.1.node_hours)
+        self.of.outcome(named).map_or(0.0, |outcome| outcome.node_hours)
     }
 
     pub(super) fn text(&self) -> String {
-        let World { per_node, lead, .. } = self.world;
-        let mut text = format!(
-            "{}, peak {:.0}; {per_node} {} a node, lead {}\n\n{}",
-            self.what,
-            self.peak,
-            self.unit,
-            units::show_duration(*lead),
-            self.rules()
-        );
-        if let [own, .., _] = self.frontiers {
+        let Comparison { what, unit, trace, world: World { per_node, lead, .. }, frontiers, .. } = self.of;
+        let (peak, lead) = (trace.peak(), units::show_duration(*lead));
+        let mut text = format!("{what}, peak {peak:.0}; {per_node} {unit} a node, lead {lead}\n\n{}", self.rules());
+        if let [own, .., _] = frontiers {
             text += &format!("\nCost at equal service, in times the clairvoyant's node-hours:\n\n{}", self.levels());
-            for peer in self.frontiers.iter().filter(|peer| peer.setting != own.setting) {
+            for peer in frontiers.iter().filter(|peer| peer.setting != own.setting) {
                 text += &format!("\n{}", against(own, peer));
             }
             text +=
@@ -69,7 +55,7 @@ impl Report<'_> {
             "CANCELLED",
             "MOVED",
         ]);
-        for (name, outcome) in self.rows {
+        for (name, outcome) in self.of.rows {
             let saved = fixed - outcome.node_hours;
             table.row(vec![
                 name.clone(),
@@ -91,7 +77,7 @@ impl Report<'_> {
     fn levels(&self) -> Table {
         let heading = LEVELS.map(|level| format!("AT {} % OVER", level * 100.0));
         let mut table = Table::new(&["RULE", &heading[0], &heading[1], &heading[2]]);
-        for frontier in self.frontiers {
+        for frontier in self.of.frontiers {
             let cell = |level: f64| match frontier.at(level) {
                 Some(point) => format!("{:.2} ({} {:.2})", point.cost, frontier.setting, point.setting),
                 None => "not within what was swept".to_owned(),
@@ -103,7 +89,7 @@ impl Report<'_> {
 
     fn points(&self) -> Table {
         let mut table = Table::new(&["RULE", "SETTING", "X CLAIRVOYANT", "VIEWER-S OVER"]);
-        for frontier in self.frontiers {
+        for frontier in self.of.frontiers {
             for point in &frontier.points {
                 table.row(vec![
                     frontier.name.to_owned(),
@@ -143,13 +129,13 @@ impl Report<'_> {
             json!({ "rule": frontier.name, "setting": frontier.setting, "points": points })
         };
         let report = json!({
-            "load": self.what,
-            "unit": self.unit,
-            "peak": self.peak,
-            "lead_s": self.world.lead.as_secs_f64(),
+            "load": self.of.what,
+            "unit": self.of.unit,
+            "peak": self.of.trace.peak(),
+            "lead_s": self.of.world.lead.as_secs_f64(),
             "price": self.price,
-            "rules": self.rows.iter().map(rule).collect::<Vec<_>>(),
-            "frontiers": self.frontiers.iter().map(frontier).collect::<Vec<_>>(),
+            "rules": self.of.rows.iter().map(rule).collect::<Vec<_>>(),
+            "frontiers": self.of.frontiers.iter().map(frontier).collect::<Vec<_>>(),
         });
         serde_json::to_string_pretty(&report)
     }

@@ -146,15 +146,9 @@ fn json_has_what_the_tables_have() {
         ("clairvoyant".to_owned(), clairvoyant::run(&trace, &world)),
     ];
     let frontiers = frontiers(&policy, &trace, &world);
-    let report = Report {
-        what: "a test",
-        unit: "readers",
-        peak: 10.0,
-        world: &world,
-        price: 0.5,
-        rows: &rows,
-        frontiers: &frontiers,
-    };
+    let (what, unit) = ("a test", "readers");
+    let comparison = Comparison { trace: &trace, world: &world, rows: &rows, frontiers: &frontiers, what, unit };
+    let report = Report { of: &comparison, price: 0.5 };
     let json: serde_json::Value = serde_json::from_str(&report.json().expect("made")).expect("JSON");
     assert_eq!(json["rules"][1]["rule"], "fixed");
     let hours = 4.0 * 500.0 / 3_600.0;
