@@ -1,10 +1,11 @@
 //! One group: what is there, what is to be, and what is to be done about it. It touches no process and no clock.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::cloud::{Group as Listing, Instance, InstanceState};
-use mtxfleet_wire::{InstanceId, Mono, NodeId, Role};
+use mtxfleet_wire::{InstanceId, Mono, NodeId};
 
 use super::{Faults, GroupSettings, Refusal};
 
@@ -12,13 +13,7 @@ use super::{Faults, GroupSettings, Refusal};
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// What is to be done with processes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Act {
-    Start(Launch),
-    Stop(InstanceId),
-}
-
+/// An instance whose processes are to be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Launch {
     pub(super) instance: InstanceId,
@@ -58,12 +53,8 @@ impl Stage {
 
 #[derive(Debug)]
 pub(super) struct Group {
-    role: Role,
-    min: u32,
-    max: u32,
+    pub(super) settings: Arc<GroupSettings>,
     desired: u32,
-    launch_delay: Duration,
-    node: String,
     /// When each was last let go; `None`: it is taken. The one free for the longest is taken next.
     slots: Vec<Option<Mono>>,
     machines: BTreeMap<InstanceId, Machine>,
@@ -76,12 +67,8 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn new(settings: &GroupSettings) -> Self {
         Self {
-            role: settings.role,
-            min: settings.min,
-            max: settings.max,
+            settings: Arc::new(settings.clone()),
             desired: settings.desired,
-            launch_delay: settings.launch_delay,
-            node: settings.node.clone(),
             slots: vec![Some(Mono::default()); settings.slots.len()],
             machines: BTreeMap::new(),
             launched: 0,
@@ -92,47 +79,47 @@ impl Group {
     }
 
     /// Launches what is missing, and starts what has waited.
-    pub(super) fn pass_time(&mut self, now: Mono, faults: &Faults) -> Vec<Act> {
-        let mut acts = Vec::new();
+    pub(super) fn pass_time(&mut self, now: Mono, faults: &Faults) -> Vec<Launch> {
+        let mut due = Vec::new();
         for machine in self.machines.values_mut() {
             if let Stage::Waiting { until } = machine.stage
                 && until <= now
             {
                 machine.stage = Stage::Starting;
-                acts.push(Act::Start(machine.launch.clone()));
+                due.push(machine.launch.clone());
             }
         }
         let present = self.machines.values().filter(|machine| machine.stage != Stage::Ending).count();
         let missing = (self.desired as usize).saturating_sub(present);
         if missing == 0 || faults.launch_nothing || now < self.not_before {
-            return acts;
+            return due;
         }
         for _ in 0..missing * if faults.launch_twice { 2 } else { 1 } {
             if !self.launch(now) {
                 break;
             }
         }
-        acts
+        due
     }
 
     fn launch(&mut self, now: Mono) -> bool {
         let free = self.slots.iter().enumerate().filter_map(|(at, since)| Some((since.as_ref()?.0, at))).min();
         let Some((_, slot)) = free else {
             if !std::mem::replace(&mut self.full_said, true) {
-                tracing::warn!(role = %self.role, "no slot is free; instances are launched as they come free");
+                tracing::warn!(role = %self.settings.role, "no slot is free; instances are launched as they come free");
             }
             return false;
         };
         self.full_said = false;
         self.launched += 1;
         let number = self.launched.to_string();
-        let instance = InstanceId::new(format!("i-{}-{number}", self.role));
-        let node = NodeId::new(self.node.replace("{n}", &number));
+        let instance = InstanceId::new(format!("i-{}-{number}", self.settings.role));
+        let node = NodeId::new(self.settings.node.replace("{n}", &number));
         // Both were tried with a number when the settings were read.
         let (Ok(instance), Ok(node)) = (instance, node) else { return false };
         self.slots[slot] = None;
         let launch = Launch { instance: instance.clone(), node, slot };
-        let stage = Stage::Waiting { until: now + self.launch_delay };
+        let stage = Stage::Waiting { until: now + self.settings.launch_delay };
         self.machines.insert(instance, Machine { launch, launched: now, stage });
         true
     }
@@ -159,36 +146,33 @@ impl Group {
 
     /// Fewer than there are ends nobody: all are protected from scale-in.
     pub(super) fn set_desired(&mut self, desired: u32) -> Result<(), Refusal> {
-        if !(self.min..=self.max).contains(&desired) {
-            let (min, max) = (self.min, self.max);
+        let GroupSettings { min, max, .. } = *self.settings;
+        if !(min..=max).contains(&desired) {
             return Err(Refusal::Refused(format!("{desired} is not from {min} to {max}, the range of this group")));
         }
         self.desired = desired;
         Ok(())
     }
 
-    pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<Vec<Act>, Refusal> {
-        // Gone, or never there: what was wanted holds.
-        let Some(machine) = self.machines.get_mut(instance) else { return Ok(Vec::new()) };
-        if machine.stage == Stage::Ending {
-            return Ok(Vec::new());
-        }
+    /// Whether it has processes that are to be stopped now.
+    pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, Refusal> {
+        // On its way out, gone, or never there: what was wanted holds.
+        let machine = self.machines.get_mut(instance).filter(|machine| machine.stage != Stage::Ending);
+        let Some(machine) = machine else { return Ok(false) };
         if decrement {
-            if self.desired <= self.min {
-                let why = format!("{} are desired, and {} is the least of this group", self.desired, self.min);
+            if self.desired <= self.settings.min {
+                let why = format!("{} are desired, and {} is the least of this group", self.desired, self.settings.min);
                 return Err(Refusal::Refused(why));
             }
             self.desired -= 1;
         }
         let has_processes = !matches!(machine.stage, Stage::Waiting { .. });
         machine.stage = Stage::Ending;
-        if has_processes {
-            return Ok(vec![Act::Stop(instance.clone())]);
+        if !has_processes {
+            // Its slot was not used, and is the first to be taken.
+            self.gone(Mono::default(), instance, None);
         }
-        let slot = machine.launch.slot;
-        self.machines.remove(instance);
-        self.slots[slot] = Some(Mono::default());
-        Ok(Vec::new())
+        Ok(has_processes)
     }
 
     pub(super) fn listing(&self, now: Mono) -> Listing {
@@ -202,8 +186,8 @@ impl Group {
         };
         let mut instances: Vec<Instance> = self.machines.values().map(instance).collect();
         instances.sort_by_key(|instance| std::cmp::Reverse(instance.age));
-        let (role, desired, min, max) = (self.role, self.desired, self.min, self.max);
-        Listing { role, desired, min, max, instances, keeps: None }
+        let GroupSettings { role, min, max, .. } = *self.settings;
+        Listing { role, desired: self.desired, min, max, instances, keeps: None }
     }
 }
 
@@ -226,21 +210,15 @@ mod tests {
         Mono(Duration::from_secs(seconds))
     }
 
-    fn starts(acts: &[Act]) -> Vec<(&str, usize)> {
-        let start = |act: &Act| match act {
-            Act::Start(launch) => Some((launch.instance.as_str().to_owned().leak() as &str, launch.slot)),
-            Act::Stop(_) => None,
-        };
-        acts.iter().filter_map(start).collect()
+    fn starts(due: &[Launch]) -> Vec<(&str, usize)> {
+        due.iter().map(|launch| (launch.instance.as_str(), launch.slot)).collect()
     }
 
     /// Passes time until `until`, and lets every start succeed.
     fn settle(group: &mut Group, until: u64, faults: &Faults) {
         for second in 0..=until {
-            for act in group.pass_time(at(second), faults) {
-                if let Act::Start(launch) = act {
-                    group.runs(&launch.instance);
-                }
+            for launch in group.pass_time(at(second), faults) {
+                group.runs(&launch.instance);
             }
         }
     }
@@ -280,15 +258,15 @@ mod tests {
         assert_eq!(states(&group), [InstanceState::InService; 3]);
         group.set_desired(3).expect("in range");
         let first = InstanceId::new("i-distribution-1").expect("valid");
-        assert_eq!(group.end(&first, true), Ok(vec![Act::Stop(first.clone())]));
-        assert_eq!(group.end(&first, true), Ok(vec![]), "twice is once");
+        assert_eq!(group.end(&first, true), Ok(true));
+        assert_eq!(group.end(&first, true), Ok(false), "twice is once");
         assert_eq!(group.listing(at(20)).desired, 2);
         group.gone(at(21), &first, None);
-        assert_eq!(group.end(&first, true), Ok(vec![]), "also when it is gone");
+        assert_eq!(group.end(&first, true), Ok(false), "also when it is gone");
         settle(&mut group, 40, &Faults::default());
         assert_eq!(states(&group).len(), 2, "and none took its place");
         let second = InstanceId::new("i-distribution-2").expect("valid");
-        assert_eq!(group.end(&second, false).map(|acts| acts.len()), Ok(1));
+        assert_eq!(group.end(&second, false), Ok(true));
         group.gone(at(41), &second, None);
         settle(&mut group, 60, &Faults::default());
         assert_eq!(states(&group).len(), 2, "one took its place");

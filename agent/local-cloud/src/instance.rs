@@ -1,10 +1,13 @@
 //! One instance: its folder, the files in it, and its programs, which are started again when they end.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use futures::future::join_all;
 use mtxfleet_cloud::settings::INSTANCE;
 use mtxfleet_wire::InstanceId;
 use rustix::process::{Pid, Signal};
@@ -13,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::group::Launch;
-use super::settings::{GroupSettings, LocalCloudSettings, Program, fill};
+use super::settings::{GroupSettings, LocalCloudSettings, Program, Step, fill};
 
 /// What prepares an instance has this long for each command.
 const PREPARED_WITHIN: Duration = Duration::from_secs(30);
@@ -34,85 +37,97 @@ pub(super) enum Report {
     },
 }
 
-/// All that an instance is made of, with every placeholder filled in.
+/// All that an instance is made of.
 #[derive(Debug)]
 pub(super) struct Plan {
-    instance: InstanceId,
+    group: Arc<GroupSettings>,
+    launch: Launch,
     dir: PathBuf,
     logs: PathBuf,
-    /// Names within `dir`, and what stands in them.
-    files: Vec<(String, String)>,
-    /// Run in order before the programs: name of the file in `dir` that takes the output, and the command.
-    prepare: Vec<(Option<String>, Vec<String>)>,
-    programs: Vec<Program>,
-    log_name: String,
-    stop_within: Duration,
+    /// What stands for each `{name}` in the group's files and commands.
+    placeholders: BTreeMap<String, String>,
 }
 
 impl Plan {
-    pub(super) fn new(settings: &LocalCloudSettings, group: &GroupSettings, launch: Launch) -> Self {
+    pub(super) fn new(settings: &LocalCloudSettings, group: Arc<GroupSettings>, launch: Launch) -> Self {
         let dir = settings.dir.join(launch.node.as_str());
-        let known = group.placeholders(&launch.instance, &launch.node, launch.slot, &dir);
-        let all = |words: &[String]| words.iter().map(|word| fill(word, &known)).collect::<Vec<_>>();
-        let programs =
-            group.programs.iter().map(|program| Program { command: all(&program.command), ..program.clone() });
-        Self {
-            instance: launch.instance,
-            logs: settings.logs(),
-            files: group.files.iter().map(|file| (file.name.clone(), fill(&file.text, &known))).collect(),
-            prepare: group.prepare.iter().map(|step| (step.output.clone(), all(&step.command))).collect(),
-            programs: programs.collect(),
-            log_name: launch.node.to_string(),
-            stop_within: group.stop_within,
-            dir,
-        }
+        let placeholders = group.placeholders(&launch.instance, &launch.node, launch.slot, &dir);
+        Self { group, launch, dir, logs: settings.logs(), placeholders }
+    }
+
+    fn filled(&self, words: &[String]) -> Vec<String> {
+        words.iter().map(|word| fill(word, &self.placeholders)).collect()
     }
 
     fn command(&self, words: &[String]) -> anyhow::Result<Command> {
         let Some((program, args)) = words.split_first() else { bail!("an empty command") };
         let mut command = Command::new(program);
-        command.args(args).current_dir(&self.dir).env(INSTANCE, self.instance.as_str());
+        command.args(args).current_dir(&self.dir).env(INSTANCE, self.launch.instance.as_str());
         command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
         die_with_this_process(&mut command);
         Ok(command)
     }
 
     fn log(&self, program: &str) -> anyhow::Result<std::fs::File> {
-        let path = self.logs.join(format!("{}-{program}.log", self.log_name));
+        let path = self.logs.join(format!("{}-{program}.log", self.launch.node));
         let file = std::fs::File::options().create(true).append(true).open(&path);
         file.with_context(|| format!("cannot write {}", path.display()))
     }
 
     fn spawn(&self, program: &Program) -> anyhow::Result<Child> {
-        let log = self.log(&program.name)?;
-        let mut command = self.command(&program.command)?;
-        command.stdout(log.try_clone()?).stderr(log);
-        command.spawn().with_context(|| format!("cannot run {}", program.command.join(" ")))
+        let (log, words) = (self.log(&program.name)?, self.filled(&program.command));
+        let started = self.command(&words)?.stdout(log.try_clone()?).stderr(log).spawn();
+        started.with_context(|| format!("cannot run {}", words.join(" ")))
     }
 
     async fn prepare(&self) -> anyhow::Result<()> {
         // What a former run left there is another instance's.
         _ = std::fs::remove_dir_all(&self.dir);
         std::fs::create_dir_all(&self.dir).with_context(|| format!("cannot make {}", self.dir.display()))?;
-        for (name, text) in &self.files {
-            write(&self.dir.join(name), text.as_bytes())?;
+        for file in &self.group.files {
+            write(&self.dir.join(&file.name), fill(&file.text, &self.placeholders).as_bytes())?;
         }
-        for (output, words) in &self.prepare {
+        for Step { command, output } in &self.group.prepare {
+            let words = self.filled(command);
             let shown = words.join(" ");
             // Not `output()`, which takes stderr away from the log.
-            let started = self.command(words)?.stdout(Stdio::piped()).stderr(self.log("prepare")?).spawn();
+            let started = self.command(&words)?.stdout(Stdio::piped()).stderr(self.log("prepare")?).spawn();
             let started = started.with_context(|| format!("cannot run {shown}"))?;
             let ran = tokio::time::timeout(PREPARED_WITHIN, started.wait_with_output()).await;
             let done = ran.with_context(|| format!("{shown}: still runs after {PREPARED_WITHIN:?}"))?;
             let done = done.with_context(|| format!("cannot run {shown}"))?;
             if !done.status.success() {
-                bail!("{shown}: {}; {}-prepare.log says why", done.status, self.log_name);
+                bail!("{shown}: {}; {}-prepare.log says why", done.status, self.launch.node);
             }
             if let Some(name) = output {
                 write(&self.dir.join(name), &done.stdout)?;
             }
         }
         Ok(())
+    }
+
+    /// Starts the program again whenever it has ended; returns when it is not to be.
+    async fn tend(&self, program: &Program, child: &mut Child) {
+        let (instance, mut pause) = (&self.launch.instance, FIRST_PAUSE);
+        loop {
+            let since = Instant::now();
+            let status = child.wait().await.map_or_else(|error| error.to_string(), |status| status.to_string());
+            tracing::warn!(%instance, program = program.name, %status, "a program ended");
+            if !program.restart {
+                return;
+            }
+            if since.elapsed() > RAN {
+                pause = FIRST_PAUSE;
+            }
+            *child = loop {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(LONGEST_PAUSE);
+                match self.spawn(program) {
+                    Ok(child) => break child,
+                    Err(error) => tracing::warn!(%instance, "{error:#}"),
+                }
+            };
+        }
     }
 }
 
@@ -122,98 +137,42 @@ fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 
 /// From folder to last process, until `stop` says so. Programs that end meanwhile are started again.
 pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mpsc::Sender<Report>) {
-    let mut running = Vec::new();
-    let started = async {
+    let (instance, programs) = (&plan.launch.instance, &plan.group.programs);
+    let mut children = Vec::new();
+    let lives = async {
         plan.prepare().await?;
-        for program in &plan.programs {
-            running.push(Running { child: Some(plan.spawn(program)?), since: Instant::now(), pause: FIRST_PAUSE });
+        for program in programs {
+            children.push(plan.spawn(program)?);
         }
+        _ = reports.send(Report::Runs(instance.clone())).await;
+        join_all(programs.iter().zip(&mut children).map(|(program, child)| plan.tend(program, child))).await;
         anyhow::Ok(())
     };
-    let started = tokio::select! {
-        started = started => started,
-        _ = stop.wait_for(|stop| *stop) => Ok(()),
+    let why = tokio::select! {
+        // One whose programs have all ended is still there.
+        Err(error) = lives => Some(format!("{error:#}")),
+        // An error: the cloud itself is gone.
+        _ = stop.wait_for(|stop| *stop) => None,
     };
-    let why = match started {
-        Ok(()) => {
-            _ = reports.send(Report::Runs(plan.instance.clone())).await;
-            let mut told = stop.clone();
-            let mut told = std::pin::pin!(told.wait_for(|stop| *stop));
-            loop {
-                tokio::select! {
-                    // An error: the cloud itself is gone.
-                    _ = &mut told => break,
-                    () = tend(&plan, &mut running) => {}
-                }
-            }
-            None
-        }
-        Err(error) => Some(format!("{error:#}")),
-    };
-    end(running, plan.stop_within).await;
+    join_all(children.into_iter().map(|child| end(child, plan.group.stop_within))).await;
     _ = std::fs::remove_dir_all(&plan.dir);
-    _ = reports.send(Report::Gone { instance: plan.instance, why }).await;
+    _ = reports.send(Report::Gone { instance: instance.clone(), why }).await;
 }
 
-struct Running {
-    child: Option<Child>,
-    since: Instant,
-    pause: Duration,
-}
-
-/// Waits until a program has ended and is to be started again, and does so.
-async fn tend(plan: &Plan, running: &mut [Running]) {
-    let each = running.iter_mut().zip(&plan.programs).map(|(running, program)| {
-        Box::pin(async move {
-            if let Some(child) = &mut running.child {
-                let status = child.wait().await;
-                running.child = None;
-                if running.since.elapsed() > RAN {
-                    running.pause = FIRST_PAUSE;
-                }
-                let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                tracing::warn!(instance = %plan.instance, program = program.name, %status, "a program ended");
-            }
-            if !program.restart {
-                return std::future::pending().await;
-            }
-            tokio::time::sleep(running.pause).await;
-            running.pause = (running.pause * 2).min(LONGEST_PAUSE);
-            running.since = Instant::now();
-            match plan.spawn(program) {
-                Ok(child) => running.child = Some(child),
-                Err(error) => tracing::warn!(instance = %plan.instance, "{error:#}"),
-            }
-        })
-    });
-    let each: Vec<_> = each.collect();
-    if each.is_empty() {
-        return std::future::pending().await;
-    }
-    futures::future::select_all(each).await;
-}
-
-/// SIGTERM to all, a bounded wait, SIGKILL to whoever is left.
-async fn end(mut running: Vec<Running>, within: Duration) {
-    let deadline = Instant::now() + within;
-    signal(&running, Signal::TERM);
+/// SIGTERM, a bounded wait, SIGKILL if it is still there.
+async fn end(mut child: Child, within: Duration) {
+    signal(&child, Signal::TERM);
     // A stopped process does not see SIGTERM before it goes on.
-    signal(&running, Signal::CONT);
-    for child in running.iter_mut().filter_map(|running| running.child.as_mut()) {
-        _ = tokio::time::timeout_at(deadline, child.wait()).await;
-    }
-    signal(&running, Signal::KILL);
-    for child in running.iter_mut().filter_map(|running| running.child.as_mut()) {
-        _ = child.wait().await;
-    }
+    signal(&child, Signal::CONT);
+    _ = tokio::time::timeout(within, child.wait()).await;
+    signal(&child, Signal::KILL);
+    _ = child.wait().await;
 }
 
-/// To the process groups: a program may have children of its own. Not to one that was waited for.
-fn signal(running: &[Running], signal: Signal) {
-    for child in running.iter().filter_map(|running| running.child.as_ref()) {
-        if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            _ = rustix::process::kill_process_group(pid, signal);
-        }
+/// To its process group: a program may have children of its own. Not to one that was waited for.
+fn signal(child: &Child, signal: Signal) {
+    if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+        _ = rustix::process::kill_process_group(pid, signal);
     }
 }
 

@@ -18,6 +18,7 @@ mod server;
 mod settings;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -26,8 +27,8 @@ use mtxfleet_wire::{InstanceId, Role};
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use faults::Faults;
-use group::{Act, Group};
-use instance::Report;
+use group::Group;
+use instance::{Plan, Report};
 #[doc(hidden)]
 pub use settings::fill;
 pub use settings::{GroupSettings, LocalCloudSettings, SettingsError};
@@ -47,13 +48,16 @@ pub enum Refusal {
     Refused(String),
     Throttled,
     Failed,
+    /// The cloud itself ends.
+    Ending,
 }
 
 /// What a caller wants of the one task.
 #[derive(Debug)]
-enum Request {
-    Call { role: Role, call: CloudCall, answer: oneshot::Sender<Result<Option<Listing>, Refusal>> },
-    Faults { set: Option<Faults>, answer: oneshot::Sender<Faults> },
+struct Request {
+    role: Role,
+    call: CloudCall,
+    answer: oneshot::Sender<Result<Option<Listing>, Refusal>>,
 }
 
 /// Runs until `stop` resolves; then ends every instance and waits for them.
@@ -66,7 +70,8 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
     std::fs::create_dir_all(&logs).with_context(|| format!("cannot make {}", logs.display()))?;
     let (requests_in, mut requests) = mpsc::channel(64);
     let (reports_in, mut reports) = mpsc::channel(64);
-    let address = server::start(settings.listen, requests_in).await?;
+    let faults = watch::Sender::new(Faults::default());
+    let address = server::start(settings.listen, requests_in, faults.clone()).await?;
     tracing::info!("the local cloud is at http://{address}");
 
     let longest = settings.groups.iter().map(|group| group.stop_within).max().unwrap_or_default();
@@ -74,7 +79,7 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
         groups: settings.groups.iter().map(|group| (group.role, Group::new(group))).collect(),
         settings,
         clock,
-        faults: Faults::default(),
+        faults: faults.subscribe(),
         stops: BTreeMap::new(),
         reports: reports_in,
     };
@@ -83,7 +88,8 @@ pub async fn run(settings: LocalCloudSettings, stop: impl Future<Output = ()>) -
     loop {
         tokio::select! {
             () = &mut stop => break,
-            Some(request) = requests.recv() => cloud.answer(request),
+            // Who asked may have gone.
+            Some(Request { role, call, answer }) = requests.recv() => drop(answer.send(cloud.call(role, call))),
             Some(report) = reports.recv() => cloud.hear(report),
             _ = tick.tick() => {}
         }
@@ -108,7 +114,7 @@ struct Cloud {
     settings: LocalCloudSettings,
     clock: Clock,
     groups: BTreeMap<Role, Group>,
-    faults: Faults,
+    faults: watch::Receiver<Faults>,
     /// Of each instance that has a task.
     stops: BTreeMap<InstanceId, watch::Sender<bool>>,
     reports: mpsc::Sender<Report>,
@@ -116,31 +122,13 @@ struct Cloud {
 
 impl Cloud {
     fn pass_time(&mut self) {
-        let now = self.clock.mono();
-        let mut acts = Vec::new();
-        for (role, group) in &mut self.groups {
-            acts.extend(group.pass_time(now, &self.faults).into_iter().map(|act| (*role, act)));
-        }
-        for (role, act) in acts {
-            self.carry_out(role, act);
-        }
-    }
-
-    fn carry_out(&mut self, role: Role, act: Act) {
-        match act {
-            Act::Start(launch) => {
-                let Some(group) = self.settings.groups.iter().find(|group| group.role == role) else { return };
+        for group in self.groups.values_mut() {
+            for launch in group.pass_time(self.clock.mono(), &self.faults.borrow()) {
                 tracing::info!(instance = %launch.instance, node = %launch.node, "starting");
                 let (stop, stopped) = watch::channel(false);
                 self.stops.insert(launch.instance.clone(), stop);
-                let plan = instance::Plan::new(&self.settings, group, launch);
+                let plan = Plan::new(&self.settings, Arc::clone(&group.settings), launch);
                 tokio::spawn(instance::run(plan, stopped, self.reports.clone()));
-            }
-            Act::Stop(instance) => {
-                tracing::info!(%instance, "ending");
-                if let Some(stop) = self.stops.get(&instance) {
-                    stop.send_replace(true);
-                }
             }
         }
     }
@@ -160,39 +148,27 @@ impl Cloud {
         }
     }
 
-    fn answer(&mut self, request: Request) {
-        // Who asked may have gone.
-        match request {
-            Request::Call { role, call, answer } => _ = answer.send(self.call(role, call)),
-            Request::Faults { set, answer } => {
-                if let Some(faults) = set {
-                    tracing::warn!(?faults, "misbehaving as told");
-                    self.faults = faults;
-                }
-                _ = answer.send(self.faults.clone());
-            }
-        }
-    }
-
     fn call(&mut self, role: Role, call: CloudCall) -> Result<Option<Listing>, Refusal> {
-        self.faults.strike()?;
-        let now = self.clock.mono();
+        let (now, faults) = (self.clock.mono(), self.faults.borrow());
         let known: Vec<&str> = self.groups.keys().map(|role| role.as_str()).collect();
         let unknown = Refusal::Unknown(format!("there is no group for {role}; there is one for {}", known.join(", ")));
         let group = self.groups.get_mut(&role).ok_or(unknown)?;
         match call {
             CloudCall::Describe => return Ok(Some(group.listing(now))),
-            CloudCall::SetDesired { .. } if self.faults.fail_desired => return Err(Refusal::Failed),
+            CloudCall::SetDesired { .. } if faults.fail_desired => return Err(Refusal::Failed),
             CloudCall::SetDesired { desired } => {
                 tracing::info!(%role, desired, "told how many");
                 group.set_desired(desired)?;
             }
             CloudCall::End { instance, decrement } => {
-                if let Some(why) = self.faults.keeps(&instance) {
+                if let Some(why) = faults.keeps(&instance) {
                     return Err(Refusal::Refused(why.clone()));
                 }
-                for act in group.end(&instance, decrement)? {
-                    self.carry_out(role, act);
+                if group.end(&instance, decrement)?
+                    && let Some(stop) = self.stops.get(&instance)
+                {
+                    tracing::info!(%instance, "ending");
+                    stop.send_replace(true);
                 }
             }
         }

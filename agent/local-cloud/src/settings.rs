@@ -1,6 +1,6 @@
 //! The local cloud's TOML file, and the placeholders in its texts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -60,7 +60,6 @@ pub struct GroupSettings {
 pub struct File {
     pub name: String,
     /// A file, sought from the folder of the settings; or `text`.
-    #[serde(default)]
     pub template: Option<PathBuf>,
     #[serde(default)]
     pub text: String,
@@ -72,7 +71,6 @@ pub struct File {
 pub struct Step {
     pub command: Vec<String>,
     /// File in the instance's folder that takes what it prints.
-    #[serde(default)]
     pub output: Option<String>,
 }
 
@@ -148,16 +146,12 @@ impl GroupSettings {
         if self.node.is_empty() {
             self.node = format!("{role}-{{n}}");
         }
-        if self.min > self.max || !(self.min..=self.max).contains(&self.desired) {
-            let (min, max, desired) = (self.min, self.max, self.desired);
+        let (min, max, desired, slots) = (self.min, self.max, self.desired, self.slots.len());
+        if !(min..=max).contains(&desired) {
             refuse(format!("min {min}, desired {desired} and max {max} must not fall"));
         }
-        if self.slots.len() < self.max as usize {
-            refuse(format!(
-                "{} slot(s) cannot hold {} instances; write a [[group.slot]] for each",
-                self.slots.len(),
-                self.max
-            ));
+        if slots < max as usize {
+            refuse(format!("{slots} slot(s) cannot hold {max} instances; write a [[group.slot]] for each"));
         }
         if self.programs.is_empty() {
             refuse("program: there is none, so that an instance would be nothing".to_owned());
@@ -186,18 +180,13 @@ impl GroupSettings {
         if commands.iter().any(|command| command.is_empty()) {
             refuse("command: is empty; write a program and its arguments".to_owned());
         }
-        let texts: Vec<&String> =
-            commands.into_iter().flatten().chain(self.files.iter().map(|file| &file.text)).collect();
+        let texts = commands.into_iter().flatten().chain(self.files.iter().map(|file| &file.text));
+        let names: BTreeSet<&str> = texts.flat_map(|text| placeholders_in(text)).collect();
         let (instance, node) = (InstanceId::new("i").expect("valid"), NodeId::new("n").expect("valid"));
-        let mut told = Vec::new();
-        for slot in 0..self.slots.len() {
+        for slot in 0..slots {
             let known = self.placeholders(&instance, &node, slot, Path::new("d"));
-            for name in texts.iter().flat_map(|text| placeholders_in(text)).filter(|name| !known.contains_key(*name)) {
-                let problem = format!("slot {slot} gives no {name:?}, which {{{name}}} stands for");
-                if !told.contains(&problem) {
-                    told.push(problem.clone());
-                    refuse(problem);
-                }
+            for name in names.iter().filter(|name| !known.contains_key(**name)) {
+                refuse(format!("slot {slot} gives no {name:?}, which {{{name}}} stands for"));
             }
         }
     }
