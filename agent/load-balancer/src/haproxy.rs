@@ -23,7 +23,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mediamtx_config::haproxy::HAS_WEIGHTS;
@@ -94,24 +93,22 @@ pub struct AgentCheckCounters {
     pub unreported: u64,
 }
 
-#[derive(Debug, Default)]
-struct Counters {
-    answered: AtomicU64,
-    refused: AtomicU64,
-    broken: AtomicU64,
-    unreported: AtomicU64,
-}
-
 /// The responder. Dropping it closes the listener and every connection.
 #[derive(Debug)]
 pub struct AgentCheck {
     local: SocketAddr,
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+/// What pollers are to be told, and what they tell.
+#[derive(Debug, Default)]
+struct Shared {
     word: watch::Sender<Option<BalancerWord>>,
     served: watch::Sender<BTreeSet<String>>,
-    ready_heard: Arc<watch::Sender<ReadyHeard>>,
-    counters: Arc<Counters>,
-    shown: watch::Receiver<Option<Shown>>,
-    task: AbortHandle,
+    ready_heard: watch::Sender<ReadyHeard>,
+    shown: watch::Sender<Option<Shown>>,
+    counters: watch::Sender<AgentCheckCounters>,
 }
 
 impl AgentCheck {
@@ -126,19 +123,15 @@ impl AgentCheck {
         let failed = |source| AgentCheckError { listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
-        let (word, heard) = watch::channel(None);
-        let (served, zones) = watch::channel(BTreeSet::new());
-        let ready_heard = Arc::new(watch::Sender::new(ReadyHeard::before(ready_heard)));
-        let counters = Arc::<Counters>::default();
-        let (shows, shown) = watch::channel(None);
-        let said = Said { word: heard, served: zones, ready_heard: Arc::clone(&ready_heard), shows: Arc::new(shows) };
-        let task = tokio::spawn(serve(listener, said, polls, Arc::clone(&counters))).abort_handle();
-        Ok(Self { local, word, served, ready_heard, counters, shown, task })
+        let ready_heard = watch::Sender::new(ReadyHeard::before(ready_heard));
+        let shared = Arc::new(Shared { ready_heard, ..Shared::default() });
+        let task = tokio::spawn(serve(listener, Arc::clone(&shared), polls)).abort_handle();
+        Ok(Self { local, shared, task })
     }
 
     /// Keeps in this file who has heard `ready`, until this value is dropped.
     pub fn keep_in(&self, file: StateFile<BTreeSet<String>>) {
-        let mut ready_heard = self.ready_heard.subscribe();
+        let mut ready_heard = self.shared.ready_heard.subscribe();
         tokio::spawn(async move {
             while ready_heard.changed().await.is_ok() {
                 let by = ready_heard.borrow_and_update().by();
@@ -157,29 +150,23 @@ impl AgentCheck {
     /// Where a balancer shows streams, as the last that said so has it.
     #[must_use]
     pub fn shown(&self) -> watch::Receiver<Option<Shown>> {
-        self.shown.clone()
+        self.shared.shown.subscribe()
     }
 
     #[must_use]
     pub fn counters(&self) -> AgentCheckCounters {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        AgentCheckCounters {
-            answered: of(&self.counters.answered),
-            refused: of(&self.counters.refused),
-            broken: of(&self.counters.broken),
-            unreported: of(&self.counters.unreported),
-        }
+        *self.shared.counters.borrow()
     }
 }
 
 impl LoadBalancer for AgentCheck {
     /// Every poll that is answered after this call gets this word.
     fn set_word(&self, word: BalancerWord) {
-        self.word.send_replace(Some(word));
+        self.shared.word.send_replace(Some(word));
     }
 
     fn set_served(&self, zones: BTreeSet<String>) {
-        self.served.send_replace(zones);
+        self.shared.served.send_replace(zones);
     }
 }
 
@@ -189,19 +176,10 @@ impl Drop for AgentCheck {
     }
 }
 
-/// What pollers are to be told, and what they tell.
-#[derive(Debug, Clone)]
-struct Said {
-    word: watch::Receiver<Option<BalancerWord>>,
-    served: watch::Receiver<BTreeSet<String>>,
-    ready_heard: Arc<watch::Sender<ReadyHeard>>,
-    shows: Arc<watch::Sender<Option<Shown>>>,
-}
-
-impl Said {
+impl Shared {
     /// Waits until there is a word. Taken at the last moment, so that no poll answered after a change gets the word before it.
-    async fn to(&mut self, who: &str) -> io::Result<BalancerWord> {
-        let word = *self.word.wait_for(Option::is_some).await.map_err(io::Error::other)?;
+    async fn word_for(&self, who: &str) -> io::Result<BalancerWord> {
+        let word = *self.word.subscribe().wait_for(Option::is_some).await.map_err(io::Error::other)?;
         let mut word = word.ok_or(io::ErrorKind::NotConnected)?;
         self.ready_heard.send_if_modified(|ready_heard| {
             let before = ready_heard.by();
@@ -223,16 +201,13 @@ impl Said {
     }
 }
 
-async fn serve(listener: TcpListener, said: Said, polls: mpsc::Sender<Poll>, counters: Arc<Counters>) {
+async fn serve(listener: TcpListener, shared: Arc<Shared>, polls: mpsc::Sender<Poll>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok(_) if connections.len() >= MAX_CONNECTIONS => count(&counters.refused),
-                Ok((stream, peer)) => {
-                    let (said, polls, counters) = (said.clone(), polls.clone(), Arc::clone(&counters));
-                    connections.spawn(async move { handle(stream, peer, said, &polls, &counters).await });
-                }
+                Ok(_) if connections.len() >= MAX_CONNECTIONS => shared.counters.send_modify(|counted| counted.refused += 1),
+                Ok((stream, peer)) => _ = connections.spawn(handle(stream, peer, Arc::clone(&shared), polls.clone())),
                 Err(error) => {
                     tracing::warn!(%error, "agent-check: a connection could not be accepted; if files ran out, raise LimitNOFILE");
                     tokio::time::sleep(ACCEPT_AGAIN).await;
@@ -243,19 +218,13 @@ async fn serve(listener: TcpListener, said: Said, polls: mpsc::Sender<Poll>, cou
     }
 }
 
-async fn handle(
-    mut stream: TcpStream,
-    peer: SocketAddr,
-    mut said: Said,
-    polls: &mpsc::Sender<Poll>,
-    counters: &Counters,
-) {
+async fn handle(mut stream: TcpStream, peer: SocketAddr, shared: Arc<Shared>, polls: mpsc::Sender<Poll>) {
     let sent = first_line(&mut stream).await;
     if players::is_question(&sent) {
         if let Some(shown) = players::page(&sent, peer.ip()) {
-            said.shows.send_replace(Some(shown));
+            shared.shown.send_replace(Some(shown));
         }
-        let word = *said.word.borrow();
+        let word = *shared.word.borrow();
         // Who asks may leave at any time.
         let _ = tokio::time::timeout(ANSWER, players::answer(sent, stream, word)).await;
         return;
@@ -263,18 +232,18 @@ async fn handle(
     let Greeting { name, has_weights } = Greeting::of(&sent);
     let who = if name.is_empty() { peer.ip().to_string() } else { name };
     let answer = async {
-        let word = said.to(&who).await?;
+        let word = shared.word_for(&who).await?;
         stream.write_all(text(word, has_weights).as_bytes()).await?;
         stream.shutdown().await?;
         Ok::<_, io::Error>(word)
     };
     let Ok(Ok(said)) = tokio::time::timeout(ANSWER, answer).await else {
-        count(&counters.broken);
+        shared.counters.send_modify(|counted| counted.broken += 1);
         return;
     };
-    count(&counters.answered);
+    shared.counters.send_modify(|counted| counted.answered += 1);
     if polls.try_send(Poll { who, said, from: peer.ip() }).is_err() {
-        count(&counters.unreported);
+        shared.counters.send_modify(|counted| counted.unreported += 1);
     }
 }
 
@@ -326,10 +295,6 @@ fn text(word: BalancerWord, has_weights: bool) -> String {
         BalancerWord::Drain => "drain\n".to_owned(),
         BalancerWord::Down => "down\n".to_owned(),
     }
-}
-
-fn count(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
 }
 
 #[cfg(test)]
