@@ -138,7 +138,7 @@ impl Aws {
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
         if errors::is_stale(&error) {
-            *self.kept() = None;
+            self.forget_credentials();
         }
         errors::read(action, &error)
     }

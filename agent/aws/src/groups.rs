@@ -206,17 +206,16 @@ impl Aws {
                 break;
             }
         }
-        let sought = || match &own {
+        let sought = match &own {
             Some(own) => format!("is named {own}"),
             None => format!("has the tags {CLUSTER} = {} and {ROLE} = {role}", settings.cluster),
         };
-        match found.len() {
-            0 => Err(CloudError::Failed(format!("no Auto Scaling group {}", sought()))),
-            1 => Ok(found.remove(0)),
-            many => {
-                Err(CloudError::Failed(format!("each of {many} Auto Scaling groups {}; let one have them", sought())))
-            }
-        }
+        let problem = match found.len() {
+            1 => return Ok(found.remove(0)),
+            0 => format!("no Auto Scaling group {sought}"),
+            many => format!("each of {many} Auto Scaling groups {sought}; let one have them"),
+        };
+        Err(CloudError::Failed(problem))
     }
 }
 

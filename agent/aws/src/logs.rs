@@ -35,14 +35,6 @@ impl Aws {
     }
 
     async fn log(&self, action: &str, body: &Value) -> Result<(), CloudError> {
-        let target = format!("Logs_20140328.{action}");
-        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target.as_str())];
-        let (status, text) = self.ask("logs", &format!("logs:{action}"), &headers, body.to_string()).await?;
-        if status.is_success() {
-            return Ok(());
-        }
-        let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-        let kind = refusal["__type"].as_str().unwrap_or_default();
-        Err(CloudError::Failed(format!("logs:{action}: {status} {kind}").trim_end().to_owned()))
+        self.ask_json(&format!("logs:{action}"), &format!("Logs_20140328.{action}"), body).await.map(|_| ())
     }
 }

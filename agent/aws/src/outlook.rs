@@ -129,7 +129,6 @@ impl Aws {
     /// # Errors
     /// [`CloudError`]
     pub async fn is_tagged_protected(&self) -> Result<bool, CloudError> {
-        const ACTION: &str = "ec2:DescribeTags";
         let asked = BTreeMap::from([
             ("Action", "DescribeTags"),
             ("Version", "2016-11-15"),
@@ -142,10 +141,7 @@ impl Aws {
         ]);
         let body = Serializer::new(String::new()).extend_pairs(asked).finish();
         let headers = [("content-type", "application/x-www-form-urlencoded")];
-        match self.ask("ec2", ACTION, &headers, body).await? {
-            (status, found) if status.is_success() => Ok(found.contains("<resourceId>")),
-            (status, _) => Err(CloudError::Failed(format!("{ACTION}: {status}"))),
-        }
+        Ok(self.ask("ec2:DescribeTags", &headers, body).await?.contains("<resourceId>"))
     }
 }
 

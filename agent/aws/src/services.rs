@@ -3,39 +3,41 @@
 use aws_sdk_autoscaling::config::endpoint::{DefaultResolver, Params, ResolveEndpoint};
 use mtxfleet_leader::cloud::{CALL_WITHIN, CloudError};
 use mtxfleet_wire::with_causes;
-use reqwest::StatusCode;
+use reqwest::Method;
+use serde_json::Value;
 
 use crate::aws::Aws;
 use crate::signing::Signer;
 
 impl Aws {
-    /// `service`: as addresses and signatures name it; `action` as in a policy. What it answers, whatever its status.
+    /// Of a service that speaks JSON; `target`: as its protocol names the action.
+    pub(crate) async fn ask_json(&self, action: &str, target: &str, body: &Value) -> Result<String, CloudError> {
+        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", target)];
+        self.ask(action, &headers, body.to_string()).await
+    }
+
+    /// `action` as in a policy, where it begins with the service as addresses and signatures name it. What it answers.
     ///
     /// # Errors
-    /// [`CloudError`], where there is no answer. It shows nothing of `body`.
-    pub(crate) async fn ask(
-        &self,
-        service: &str,
-        action: &str,
-        headers: &[(&str, &str)],
-        body: String,
-    ) -> Result<(StatusCode, String), CloudError> {
+    /// [`CloudError`], where it refuses or there is no answer. It shows nothing of `body`.
+    pub(crate) async fn ask(&self, action: &str, headers: &[(&str, &str)], body: String) -> Result<String, CloudError> {
         let failed = |why: String| CloudError::Failed(format!("{action}: {why}"));
         let settings = self.settings();
-        let region = &settings.machine.region;
+        let (region, service) = (&settings.machine.region, action.split(':').next().unwrap_or_default());
         let real = address(service, region).await.map_err(failed)?;
         let url = settings.endpoints.other(&real).map_err(|error| failed(error.to_string()))?;
-        let (credentials, now) = (self.credentials().await?, (settings.wall)());
-        let signature = Signer { credentials, region, service, now }.sign("POST", &url, headers, Some(&body));
-        let client = reqwest::Client::builder().no_proxy().timeout(CALL_WITHIN).build();
-        let request = client.map_err(|error| failed(error.to_string()))?.post(&url);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let signed = signature.map_err(failed)?.into_iter();
-        let request = signed.fold(request, |request, (name, value)| request.header(name, value));
+        let signer = Signer { credentials: self.credentials().await?, region, service, now: (settings.wall)() };
         let away = |error: reqwest::Error| failed(with_causes(&error.without_url()));
+        let client = reqwest::Client::builder().no_proxy().timeout(CALL_WITHIN).build().map_err(away)?;
+        let request = signer.request(&client, Method::POST, &url, headers, Some(&body)).map_err(failed)?;
         let answer = request.body(body).send().await.map_err(away)?;
-        let status = answer.status();
-        Ok((status, answer.text().await.map_err(away)?))
+        let (status, text) = (answer.status(), answer.text().await.map_err(away)?);
+        if status.is_success() {
+            return Ok(text);
+        }
+        // Its own words, `AccessDeniedException` and the like.
+        let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
+        Err(failed(format!("{status} {}", refusal["__type"].as_str().unwrap_or_default()).trim_end().to_owned()))
     }
 }
 

@@ -9,6 +9,7 @@ use aws_sigv4::http_request::{
 };
 use aws_sigv4::sign::v4;
 use mtxfleet_wire::UnixMillis;
+use reqwest::{Client, Method, RequestBuilder};
 
 pub(crate) struct Signer<'a> {
     pub credentials: Credentials,
@@ -19,14 +20,15 @@ pub(crate) struct Signer<'a> {
 }
 
 impl Signer<'_> {
-    /// Headers to be sent beside `headers`. `body`: `None` where it is not signed.
-    pub(crate) fn sign(
+    /// With `headers` and its signature, and without a body yet. `body`: `None` where it is not signed.
+    pub(crate) fn request(
         self,
-        method: &str,
+        client: &Client,
+        method: Method,
         url: &str,
         headers: &[(&str, &str)],
         body: Option<&str>,
-    ) -> Result<Vec<(String, String)>, String> {
+    ) -> Result<RequestBuilder, String> {
         let mut settings = SigningSettings::default();
         if body.is_none() {
             // As S3 has it.
@@ -38,9 +40,10 @@ impl Signer<'_> {
         let asker = v4::SigningParams::builder().identity(&identity).region(self.region).name(self.service).time(time);
         let asker = asker.settings(settings).build().map_err(|error| error.to_string())?;
         let body = body.map_or(SignableBody::UnsignedPayload, |body| SignableBody::Bytes(body.as_bytes()));
-        let request = SignableRequest::new(method, url, headers.iter().copied(), body);
+        let request = SignableRequest::new(method.as_str(), url, headers.iter().copied(), body);
         let signed = request.and_then(|request| sign(request, &asker.into())).map_err(|error| error.to_string())?;
         let (signature, _) = signed.into_parts();
-        Ok(signature.headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+        let headers = headers.iter().copied().chain(signature.headers());
+        Ok(headers.fold(client.request(method, url), |request, (name, value)| request.header(name, value)))
     }
 }

@@ -233,10 +233,8 @@ impl Storage {
             }
         };
         let signer = Signer { credentials, region: &self.region, service: "s3", now: (self.wall)() };
-        let signature = signer.sign(method.as_str(), url, &[], None).map_err(StorageError::Unsigned)?;
         let http = if method == Method::GET { &self.http } else { &self.puts };
-        let request = http.request(method, url);
-        Ok(signature.into_iter().fold(request, |request, (name, value)| request.header(name, value)))
+        signer.request(http, method, url, &[], None).map_err(StorageError::Unsigned)
     }
 }
 
