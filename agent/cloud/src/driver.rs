@@ -49,7 +49,7 @@ pub(crate) fn start(
 ) -> anyhow::Result<Arc<dyn Driver>> {
     Ok(match settings.clone() {
         CloudDriver::Local { url } => Arc::new(Local::new(&url)?),
-        CloudDriver::Exec { list, grow, end } => Arc::new(Exec::new(cluster.clone(), list, grow, end)),
+        CloudDriver::Exec { list, grow, end } => Arc::new(Exec { cluster: cluster.clone(), list, grow, end }),
         CloudDriver::Aws(settings) => aws::driver(&settings, cluster, role, events)?,
     })
 }

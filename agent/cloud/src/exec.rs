@@ -25,10 +25,10 @@ const REFUSED: i32 = 77;
 
 #[derive(Debug, Clone)]
 pub(super) struct Exec {
-    cluster: ClusterName,
-    list: Vec<String>,
-    grow: Vec<String>,
-    end: Vec<String>,
+    pub(super) cluster: ClusterName,
+    pub(super) list: Vec<String>,
+    pub(super) grow: Vec<String>,
+    pub(super) end: Vec<String>,
 }
 
 /// The line on standard input.
@@ -46,12 +46,6 @@ struct Ran {
     code: Option<i32>,
     output: Vec<u8>,
     error: String,
-}
-
-impl Exec {
-    pub(super) const fn new(cluster: ClusterName, list: Vec<String>, grow: Vec<String>, end: Vec<String>) -> Self {
-        Self { cluster, list, grow, end }
-    }
 }
 
 #[async_trait::async_trait]

@@ -23,7 +23,6 @@ mod stats;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use crate::settings::{CloudDriver, Machine};
+pub use aws::{secret, send_logs, user_data};
 use driver::Driver;
 pub use stats::{CloudStats, FIGURES};
 
@@ -75,30 +75,6 @@ impl Listing {
         }
         Ok(CloudAnswer::Group(self.group))
     }
-}
-
-/// What AWS passed to this machine at its launch; `None`: nothing.
-///
-/// # Errors
-/// Where nobody can be asked.
-pub async fn user_data() -> anyhow::Result<Option<String>> {
-    aws::user_data().await
-}
-
-/// The text of a secret in AWS Secrets Manager, as this machine's role may read it.
-///
-/// # Errors
-/// Where it may not, or nobody answers.
-pub async fn secret(id: &str) -> anyhow::Result<String> {
-    aws::secret(id).await
-}
-
-/// Sends this machine's journal to a group of CloudWatch Logs, for as long as that can be done.
-///
-/// # Errors
-/// Why it cannot any more.
-pub async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
-    aws::send_logs(group, cursor).await
 }
 
 /// What the cloud says of this machine; `None`: it says nothing. Waits until there is an answer, and until the machine is to serve.

@@ -22,15 +22,15 @@ pub(super) fn driver(
     anyhow::bail!(ABSENT)
 }
 
-pub(super) async fn user_data() -> anyhow::Result<Option<String>> {
+pub async fn user_data() -> anyhow::Result<Option<String>> {
     anyhow::bail!(ABSENT)
 }
 
-pub(super) async fn secret(_: &str) -> anyhow::Result<String> {
+pub async fn secret(_: &str) -> anyhow::Result<String> {
     anyhow::bail!(ABSENT)
 }
 
-pub(super) async fn send_logs(_: &str, _: Option<&Path>) -> anyhow::Result<()> {
+pub async fn send_logs(_: &str, _: Option<&Path>) -> anyhow::Result<()> {
     anyhow::bail!(ABSENT)
 }
 

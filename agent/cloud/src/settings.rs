@@ -118,23 +118,15 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
         .integer(3, 1..=1_000);
     let aws = aws(&section.table("aws"), machine);
 
-    let unfit = |keys: &[&str], needs: &str| {
-        for key in keys.iter().filter(|key| section.has(key)) {
-            section.refuse(key, format!("does nothing without driver = {needs:?}; write that, or take it away"));
-        }
-    };
     let driver = driver?;
-    if driver != Some(Driver::Aws) {
-        unfit(&["aws"], "aws");
+    for ((name, its_driver), keys) in drivers.into_iter().zip([&["url"][..], &COMMANDS, &["aws"]]) {
+        for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
+            section.refuse(key, format!("does nothing without driver = {name:?}; write that, or take it away"));
+        }
     }
-    let Some(driver) = driver else {
-        unfit(&["url"], "local");
-        unfit(&COMMANDS, "exec");
-        return Some(None);
-    };
+    let Some(driver) = driver else { return Some(None) };
     let driver = match driver {
         Driver::Local => {
-            unfit(&COMMANDS, "exec");
             let url = url?;
             if url.is_none() {
                 section.absent_key("url", "is missing; write for example url = \"http://127.0.0.1:8770\"");
@@ -142,7 +134,6 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
             CloudDriver::Local { url: url? }
         }
         Driver::Exec => {
-            unfit(&["url"], "local");
             let (list, grow, end) = (list?, grow?, end?);
             for (key, command) in COMMANDS.iter().zip([&list, &grow, &end]) {
                 if command.is_empty() {
@@ -152,11 +143,7 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
             }
             CloudDriver::Exec { list, grow, end }
         }
-        Driver::Aws => {
-            unfit(&["url"], "local");
-            unfit(&COMMANDS, "exec");
-            CloudDriver::Aws(Box::new(aws?))
-        }
+        Driver::Aws => CloudDriver::Aws(Box::new(aws?)),
     };
     let (boot_deadline, at_most) = (boot_deadline?, replace_at_most? as u32);
     Some(Some(Cloud {

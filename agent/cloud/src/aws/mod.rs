@@ -125,16 +125,28 @@ pub(super) fn aws(config: &AwsCloud, cluster: &ClusterName, role: Role) -> anyho
     Ok(Aws::new(settings, metadata))
 }
 
-pub(super) async fn user_data() -> anyhow::Result<Option<String>> {
+/// What AWS passed to this machine at its launch; `None`: nothing.
+///
+/// # Errors
+/// Where nobody can be asked.
+pub async fn user_data() -> anyhow::Result<Option<String>> {
     let metadata = Metadata::new(&Endpoints::default().resolve()?)?;
     Ok(outlook::soon(COMMANDS_WAIT, async || metadata.get("user-data").await).await?)
 }
 
-pub(super) async fn secret(id: &str) -> anyhow::Result<String> {
+/// The text of a secret in AWS Secrets Manager, as this machine's role may read it.
+///
+/// # Errors
+/// Where it may not, or nobody answers.
+pub async fn secret(id: &str) -> anyhow::Result<String> {
     Ok(this_machine().await?.secret(id).await?)
 }
 
-pub(super) async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
+/// Sends this machine's journal to a group of CloudWatch Logs, for as long as that can be done.
+///
+/// # Errors
+/// Why it cannot any more.
+pub async fn send_logs(group: &str, cursor: Option<&Path>) -> anyhow::Result<()> {
     journal::send(&this_machine().await?, group, cursor).await
 }
 
