@@ -148,6 +148,38 @@ async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
 }
 
 #[tokio::test]
+async fn the_local_cloud_starts_again_what_has_ended_and_kills_what_does_not_end() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let text = format!(
+        r#"
+listen = "127.0.0.1:0"
+dir = "{}"
+[[group]]
+role = "ingestion"
+min = 1
+max = 1
+stop_within = "100ms"
+program = [
+    {{ name = "again", command = ["echo", "ran"] }},
+    {{ name = "once", command = ["echo", "ran"], restart = false }},
+    {{ name = "deaf", command = ["sh", "-c", "trap '' TERM; echo $$; sleep 100"] }},
+]
+slot = [{{}}]
+"#,
+        dir.path().display()
+    );
+    let log =
+        |name| std::fs::read_to_string(dir.path().join(format!("logs/ingestion-1-{name}.log"))).unwrap_or_default();
+    let is_due = async || log("again").lines().count() >= 3 && !log("deaf").is_empty();
+    let stop = mtxfleet_testing::real_server::wait_for("the third start", is_due);
+    let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
+    local_cloud::run(settings, stop).await.expect("it runs");
+    assert_eq!(log("once"), "ran\n");
+    assert!(!Path::new("/proc").join(log("deaf").trim()).exists());
+    assert!(!dir.path().join("ingestion-1").exists());
+}
+
+#[tokio::test]
 async fn a_local_cloud_that_misbehaves_is_seen_to() {
     let dir = tempfile::tempdir().expect("a folder");
     let (mut asker, url, task) = local_cloud(dir.path()).await;
