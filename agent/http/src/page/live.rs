@@ -9,7 +9,6 @@ mod lines;
 mod moves;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use axum::body::Bytes;
 use mtxfleet_platform::clock::Clock;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -83,8 +83,7 @@ struct State {
 
 #[derive(Debug)]
 struct Kept {
-    json: String,
-    is_detail: bool,
+    line: Line,
     changed: u64,
 }
 
@@ -107,12 +106,14 @@ struct Current {
 }
 
 #[derive(Debug, Serialize)]
-struct Head {
+struct News<'a> {
     since: String,
     /// Of the agent's clock, milliseconds since 1970.
     at: u64,
     /// Nothing that the page has from before holds.
     whole: bool,
+    lines: BTreeMap<&'a String, &'a RawValue>,
+    gone: Vec<&'a String>,
 }
 
 impl Live {
@@ -207,9 +208,10 @@ impl State {
         self.version += 1;
         self.answers.clear();
         let mut before = std::mem::take(&mut self.lines);
-        for (key, Line { json, is_detail }) in new {
-            let kept = before.remove(&key).filter(|kept| kept.json == json && kept.is_detail == is_detail);
-            let kept = kept.unwrap_or(Kept { json, is_detail, changed: self.version });
+        for (key, line) in new {
+            let is_same =
+                |kept: &Kept| kept.line.json.get() == line.json.get() && kept.line.is_detail == line.is_detail;
+            let kept = before.remove(&key).filter(is_same).unwrap_or(Kept { line, changed: self.version });
             self.changed = self.changed.max(kept.changed);
             self.lines.insert(key, kept);
         }
@@ -235,44 +237,19 @@ impl State {
             return (Ok(answer.clone()), has_news);
         }
         let at = self.of.as_ref().map_or(0, |(of, _)| of.fleet.at.0);
-        let head = Head { since: format!("{run}.{}", self.version), at, whole: since.is_none() };
-        let mut text = serde_json::to_string(&head).unwrap_or_else(|_| "{}".to_owned());
-        text.pop();
-        text.push_str(r#","lines":{"#);
-        let is_news = |line: &Kept| match since {
-            Some(since) => line.changed > since,
-            None => wants_all || !line.is_detail,
-        };
-        join(&mut text, self.lines.iter().filter(|(_, line)| is_news(line)), |text, (key, line)| {
-            _ = write!(text, "{}:{}", quoted(key), line.json);
-        });
-        text.push_str(r#"},"gone":["#);
-        let gone = self
-            .gone
-            .iter()
-            .filter(|(version, key)| since.is_some_and(|since| *version > since) && !self.lines.contains_key(key));
-        join(&mut text, gone, |text, (_, key)| text.push_str(&quoted(key)));
-        text.push_str("]}");
+        let is_news = |kept: &Kept| since.map_or(wants_all || !kept.line.is_detail, |since| kept.changed > since);
+        let lines =
+            self.lines.iter().filter(|(_, kept)| is_news(kept)).map(|(key, kept)| (key, &*kept.line.json)).collect();
+        let went = self.gone.iter().filter(|(version, _)| since.is_some_and(|since| *version > since));
+        let gone = went.map(|(_, key)| key).filter(|key| !self.lines.contains_key(*key)).collect();
+        let answer =
+            budget.write(&News { since: format!("{run}.{}", self.version), at, whole: since.is_none(), lines, gone });
         if self.answers.len() == ANSWERS {
             self.answers.clear();
         }
-        let answer = budget.hold(text.into_bytes());
         self.answers.extend(answer.iter().map(|answer| (about, answer.clone())));
         (answer, has_news)
     }
-}
-
-fn join<T>(text: &mut String, all: impl Iterator<Item = T>, write: impl Fn(&mut String, T)) {
-    for (place, one) in all.enumerate() {
-        if place > 0 {
-            text.push(',');
-        }
-        write(text, one);
-    }
-}
-
-fn quoted(key: &str) -> String {
-    serde_json::Value::from(key).to_string()
 }
 
 #[cfg(test)]

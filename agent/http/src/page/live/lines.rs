@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mtxfleet_node::verdict::kinds::FRAMES_LOST;
 use mtxfleet_wire::{
-    BalancerRecord, CameraFault, CamerasReport, Control, DecisionEffect, DecisionView, DrainReport, HealthReport,
-    HealthView, Liveness, LoadReport, MemberView, MetricView, NodeId, NodeState, OrchestratorView, OutcomeView, Phase,
-    PlanView, PlannedDrain, Problem, Role, ServerHealth, StreamName, StreamView, Through, UnixMillis, WorkerRecord,
+    BalancerRecord, CameraFault, DecisionView, DrainReport, HealthView, LoadReport, MemberView, MetricView, NodeId,
+    OrchestratorView, Problem, StreamName, StreamView, Through, UnixMillis, WorkerRecord,
 };
 use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
 
 use super::Found;
 use super::day::Days;
@@ -27,8 +28,9 @@ const OLD_MS: u64 = 5_000;
 /// Workers write every 3 s.
 const SILENT_MS: u64 = 10_000;
 
+#[derive(Debug)]
 pub struct Line {
-    pub json: String,
+    pub json: Box<RawValue>,
     /// One of many that nothing ails.
     pub is_detail: bool,
 }
@@ -37,22 +39,24 @@ pub struct Line {
 pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTreeMap<String, Line> {
     let mut lines = Lines::default();
     let HealthView { well, summary, problems, .. } = &now.health;
-    lines.add("health", &Verdict { well: *well, summary, problems });
+    lines.add("health", &json!({ "well": well, "summary": summary, "problems": problems }));
     let fleet = &now.fleet;
     let loads = fleet.members.iter().filter_map(|member| member.load.as_ref());
+    // Before a stream's name: where it is to be seen. Empty: nowhere.
     let watch = loads.map(|load| load.watch.as_str()).max().unwrap_or_default();
-    let (cluster, seen_by, agent) = (fleet.cluster.as_str(), &fleet.seen_by, env!("CARGO_PKG_VERSION"));
-    lines.add("fleet", &Fleet { cluster, seen_by, agent, watch });
+    // A page of another version is loaded anew.
+    let agent = env!("CARGO_PKG_VERSION");
+    lines.add("fleet", &json!({ "cluster": fleet.cluster, "seen_by": fleet.seen_by, "agent": agent, "watch": watch }));
     for view in &now.orchestrators {
-        lines.add(&format!("role/{}", view.role), &Orchestrator::of(view));
-        for decision in &view.decisions {
-            let key = format!("decision/{}/{:020}.{}", decision.role, decision.first.0, decision.number);
-            lines.add(&key, &Decision::of(decision, fleet.at));
+        lines.add(&format!("role/{}", view.role), &orchestrator(view));
+        for view in &view.decisions {
+            let key = format!("decision/{}/{:020}.{}", view.role, view.first.0, view.number);
+            lines.add(&key, &decision(view, fleet.at));
         }
     }
     days.lock().iter().for_each(|(role, day)| lines.add(&format!("day/{role}"), day));
     for member in &fleet.members {
-        lines.add(&format!("node/{}", member.node), &Node::of(member, fleet.at));
+        lines.add(&format!("node/{}", member.node), &node(member, fleet.at));
         lines.add(&format!("figures/{}", member.node), &member.load.as_ref().map(figures));
     }
     let balancers = found.as_ref().and_then(|found| found.as_ref().ok()).map_or(&[][..], |found| &found.balancers);
@@ -74,7 +78,7 @@ impl Lines {
     }
 
     fn add_of_many(&mut self, key: &str, what: &impl Serialize, is_detail: bool) {
-        if let Ok(json) = serde_json::to_string(what) {
+        if let Ok(json) = to_raw_value(what) {
             self.0.insert(key.to_owned(), Line { json, is_detail });
         }
     }
@@ -125,23 +129,6 @@ impl Lines {
 }
 
 #[derive(Serialize)]
-struct Verdict<'a> {
-    well: bool,
-    summary: &'a str,
-    problems: &'a [Problem],
-}
-
-#[derive(Serialize)]
-struct Fleet<'a> {
-    cluster: &'a str,
-    seen_by: &'a NodeId,
-    /// A page of another version is loaded anew.
-    agent: &'a str,
-    /// Before a stream's name: where it is to be seen. Empty: nowhere.
-    watch: &'a str,
-}
-
-#[derive(Serialize)]
 struct Counts<'a> {
     count: usize,
     ailing: usize,
@@ -152,132 +139,66 @@ struct Counts<'a> {
     why: &'a str,
 }
 
-#[derive(Serialize)]
-struct Orchestrator<'a> {
-    leader: Option<&'a NodeId>,
-    epoch: Option<u64>,
-    why: &'a str,
-    off: bool,
-    dry_run: bool,
-    paused: Option<&'a Control>,
-    plan: Option<&'a PlanView>,
+fn orchestrator(view: &OrchestratorView) -> Value {
+    json!({
+        "leader": view.leader,
+        "epoch": view.epoch,
+        "why": view.why,
+        "off": view.off,
+        "dry_run": view.dry_run,
+        "paused": view.paused,
+        "plan": view.plan,
+    })
 }
 
-impl<'a> Orchestrator<'a> {
-    fn of(view: &'a OrchestratorView) -> Self {
-        let OrchestratorView { leader, epoch, why, off, dry_run, paused, plan, .. } = view;
-        Self {
-            leader: leader.as_ref(),
-            epoch: *epoch,
-            why,
-            off: *off,
-            dry_run: *dry_run,
-            paused: paused.as_ref(),
-            plan: plan.as_ref(),
-        }
-    }
+fn decision(view: &DecisionView, at: UnixMillis) -> Value {
+    let load = |load: &MetricView| json!([load.metric, rounded(load.known as u64), load.missing]);
+    json!({
+        "first": view.first,
+        // `null`: it is decided so now.
+        "last": (at.since(view.last).as_millis() as u64 > 2 * OLD_MS).then_some(view.last),
+        "effect": view.effect,
+        "outcome": view.outcome,
+        "reasons": view.reasons,
+        "victims": view.victims,
+        "serving": view.inputs.serving,
+        "launching": view.inputs.launching,
+        "draining": view.inputs.draining,
+        "unhealthy": view.inputs.unhealthy,
+        "loads": view.inputs.loads.iter().map(load).collect::<Value>(),
+    })
 }
 
-#[derive(Serialize)]
-struct Decision<'a> {
-    first: UnixMillis,
-    /// `None`: it is decided so now.
-    last: Option<UnixMillis>,
-    effect: DecisionEffect,
-    outcome: OutcomeView,
-    reasons: &'a [String],
-    victims: &'a [PlannedDrain],
-    serving: u32,
-    launching: u32,
-    draining: u32,
-    unhealthy: u32,
-    loads: Vec<(&'a str, u64, u32)>,
+fn node(member: &MemberView, at: UnixMillis) -> Value {
+    let facts = member.facts.as_ref();
+    json!({
+        "liveness": member.liveness,
+        "role": facts.map(|facts| facts.role),
+        "zone": facts.map_or("", |facts| &facts.zone),
+        "version": facts.map_or("", |facts| &facts.version),
+        "started": facts.map(|facts| facts.started),
+        "load": member.load.as_ref().map(|report| load(report, at)),
+        "cameras": member.cameras,
+        "drain": member.drain.as_ref().map(drain),
+        "moves": member.moves.as_ref().map(drain),
+    })
 }
 
-impl<'a> Decision<'a> {
-    fn of(view: &'a DecisionView, at: UnixMillis) -> Self {
-        let load = |load: &'a MetricView| (load.metric.as_str(), rounded(load.known as u64), load.missing);
-        Self {
-            first: view.first,
-            last: (at.since(view.last).as_millis() as u64 > 2 * OLD_MS).then_some(view.last),
-            effect: view.effect,
-            outcome: view.outcome,
-            reasons: &view.reasons,
-            victims: &view.victims,
-            serving: view.inputs.serving,
-            launching: view.inputs.launching,
-            draining: view.inputs.draining,
-            unhealthy: view.inputs.unhealthy,
-            loads: view.inputs.loads.iter().map(load).collect(),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct Node<'a> {
-    liveness: Liveness,
-    role: Option<Role>,
-    zone: &'a str,
-    version: &'a str,
-    started: Option<UnixMillis>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    load: Option<Load<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cameras: Option<&'a CamerasReport>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    drain: Option<Drain<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    moves: Option<Drain<'a>>,
-}
-
-impl<'a> Node<'a> {
-    fn of(member: &'a MemberView, at: UnixMillis) -> Self {
-        let facts = member.facts.as_ref();
-        Self {
-            liveness: member.liveness,
-            role: facts.map(|facts| facts.role),
-            zone: facts.map_or("", |facts| &facts.zone),
-            version: facts.map_or("", |facts| &facts.version),
-            started: facts.map(|facts| facts.started),
-            load: member.load.as_ref().map(|load| Load::of(load, at)),
-            cameras: member.cameras.as_ref(),
-            drain: member.drain.as_ref().map(Drain::of),
-            moves: member.moves.as_ref().map(Drain::of),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct Load<'a> {
-    state: NodeState,
-    server: &'a ServerHealth,
-    capacity: u64,
-    redis: Option<bool>,
-    protected: bool,
-    declines: Option<&'a str>,
-    anybody_publishes: bool,
-    notes: &'a [String],
-    health: Option<&'a HealthReport>,
-    /// How old these figures are, milliseconds, where they are not of now.
-    old: Option<u64>,
-}
-
-impl<'a> Load<'a> {
-    fn of(load: &'a LoadReport, at: UnixMillis) -> Self {
-        let old = at.since(load.sampled).as_millis() as u64 / OLD_MS * OLD_MS;
-        Self {
-            state: load.state,
-            server: &load.server,
-            capacity: load.capacity.0,
-            redis: load.redis,
-            protected: load.protected,
-            declines: load.declines.as_deref(),
-            anybody_publishes: load.anybody_publishes == Some(true),
-            notes: &load.notes,
-            health: load.health.as_ref(),
-            old: (old > 0).then_some(old),
-        }
-    }
+fn load(load: &LoadReport, at: UnixMillis) -> Value {
+    let old = at.since(load.sampled).as_millis() as u64 / OLD_MS * OLD_MS;
+    json!({
+        "state": load.state,
+        "server": load.server,
+        "capacity": load.capacity.0,
+        "redis": load.redis,
+        "protected": load.protected,
+        "declines": load.declines,
+        "anybody_publishes": load.anybody_publishes == Some(true),
+        "notes": load.notes,
+        "health": load.health,
+        // How old these figures are, milliseconds, where they are not of now.
+        "old": (old > 0).then_some(old),
+    })
 }
 
 /// Those that are other ones every second, apart from the rest, and in this order: cameras, workers, viewers, bits in, bits out,
@@ -297,34 +218,20 @@ fn figures(load: &LoadReport) -> [Option<u64>; 9] {
     ]
 }
 
-#[derive(Serialize)]
-struct Drain<'a> {
-    id: &'a str,
-    phase: Phase,
-    started: UnixMillis,
-    deadline: UnixMillis,
-    waiting_for: &'a [String],
-    waiting_more: u32,
-    /// The first of the streams that change hands, and where to.
-    streams: Vec<(&'a StreamName, Option<&'a NodeId>)>,
-    more: usize,
-}
-
-impl<'a> Drain<'a> {
-    fn of(report: &'a DrainReport) -> Self {
-        let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
-        let streams: Vec<_> = report.streams.iter().take(NAMED).map(|(name, order)| (name, first(order))).collect();
-        Self {
-            id: report.id.as_str(),
-            phase: report.phase,
-            started: report.started,
-            deadline: report.deadline,
-            waiting_for: &report.waiting_for,
-            waiting_more: report.waiting_more,
-            more: report.streams.len() - streams.len(),
-            streams,
-        }
-    }
+fn drain(report: &DrainReport) -> Value {
+    let first = |order: &[u8]| report.nodes.get(usize::from(*order.first()?));
+    // The first of the streams that change hands, and where to.
+    let streams: Vec<_> = report.streams.iter().take(NAMED).map(|(name, order)| (name, first(order))).collect();
+    json!({
+        "id": report.id,
+        "phase": report.phase,
+        "started": report.started,
+        "deadline": report.deadline,
+        "waiting_for": report.waiting_for,
+        "waiting_more": report.waiting_more,
+        "streams": streams,
+        "more": report.streams.len() - streams.len(),
+    })
 }
 
 #[derive(Serialize)]
