@@ -201,18 +201,15 @@ impl Auth {
             (holder, _) => holder,
         };
         let is_asked = doorman.is_some();
-        if !matches!(holder, Holder::Agent | Holder::User)
-            && !is_asked
-            && !self.knows(Holder::Operator)
-            && !self.knows(Holder::Worker)
-        {
+        if !matches!(holder, Holder::Agent | Holder::User) && !is_asked && !self.takes_reports() {
             return Err(ApiError::forbidden(
                 "no token is configured, so no recordings are given over HTTP; set `worker_token` in section [http] of the agent's \
                  configuration, then: systemctl reload mtxfleet",
             ));
         }
-        self.open(Door::Recordings, holder)
-            .map_err(|refused| if is_asked { refused.asking_for_login() } else { refused })
+        // Browsers then ask their users for a name and a password.
+        let asking = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
+        self.open(Door::Recordings, holder).map_err(|refused| if is_asked { asking(refused) } else { refused })
     }
 
     /// Of who has a worker's token.
@@ -246,7 +243,8 @@ impl Auth {
         }
         let why = "in this fleet it opens the recordings of streams that the worker's login may watch, and no others; a library of \
                    an earlier release shows no login";
-        Err(ApiError::unauthorised(why).asking_for_workers_login())
+        // A worker is to show its login beside its token.
+        Err(ApiError::unauthorised(why).with_header(LOGIN_HEADER, "wanted"))
     }
 
     fn count(&self, door: Door, holder: Holder, opens: bool) {

@@ -1,7 +1,7 @@
 //! The certificate of the HTTP API, read again when its files change.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use mtxfleet_wire::pem_of;
@@ -27,14 +27,14 @@ type Written = [Option<SystemTime>; 2];
 #[derive(Debug)]
 struct Current {
     files: CertificateFiles,
-    shown: RwLock<(Written, Arc<CertifiedKey>)>,
+    shown: Mutex<(Written, Arc<CertifiedKey>)>,
 }
 
 impl CertificateFiles {
     /// # Errors
     /// What is wrong with which file.
     pub fn acceptor(self) -> Result<TlsAcceptor, String> {
-        let shown = RwLock::new((self.written(), Arc::new(self.read()?)));
+        let shown = Mutex::new((self.written(), Arc::new(self.read()?)));
         let current = Arc::new(Current { files: self, shown });
         let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
@@ -62,18 +62,14 @@ impl ResolvesServerCert for Current {
     /// Two looks at the disk: a page opens few connections.
     fn resolve(&self, _client: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let written = self.files.written();
-        {
-            let shown = self.shown.read().unwrap_or_else(PoisonError::into_inner);
-            if shown.0 == written {
-                return Some(Arc::clone(&shown.1));
-            }
-        }
-        let mut shown = self.shown.write().unwrap_or_else(PoisonError::into_inner);
-        match self.files.read() {
-            Ok(key) => *shown = (written, Arc::new(key)),
-            // Half of a renewal: the other file comes in a moment.
-            Err(fault) => {
-                tracing::warn!(fault, "the certificate of the HTTP API cannot be read again; the old one is shown")
+        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
+        if shown.0 != written {
+            match self.files.read() {
+                Ok(key) => *shown = (written, Arc::new(key)),
+                // Half of a renewal: the other file comes in a moment.
+                Err(fault) => {
+                    tracing::warn!(fault, "the certificate of the HTTP API cannot be read again; the old one is shown")
+                }
             }
         }
         Some(Arc::clone(&shown.1))

@@ -1,9 +1,10 @@
 //! Errors as problems (RFC 9457), with the fields beside that the API had before: `error`, and those of a refusal.
 
+use axum::Extension;
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::{AppendHeaders, IntoResponse, Response};
 use mtxfleet_wire::DrainRefusal;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -23,12 +24,8 @@ pub(super) struct ApiError {
     text: String,
     /// Fields of its own, and where it is said what they are.
     beside: Option<(String, Map<String, Value>)>,
-    /// A user's name and password do, too.
-    asks_login: bool,
-    /// A worker is to show its login beside its token.
-    asks_worker: bool,
-    /// The same may be answered in a moment.
-    passes: bool,
+    /// What the client is to show, or when to ask again.
+    headers: Vec<(&'static str, &'static str)>,
 }
 
 /// The body of every error.
@@ -62,40 +59,48 @@ pub(super) struct NotReady {
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        let passes = status == StatusCode::SERVICE_UNAVAILABLE;
-        Self { status, text: text.into(), beside: None, asks_login: false, asks_worker: false, passes }
+        Self { status, text: text.into(), beside: None, headers: Vec::new() }
+    }
+
+    pub(super) fn bad(text: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    pub(super) fn unauthorised(text: &str) -> Self {
+        Self::new(StatusCode::UNAUTHORIZED, text).with_header("www-authenticate", "Bearer")
     }
 
     pub(super) fn forbidden(text: &str) -> Self {
         Self::new(StatusCode::FORBIDDEN, text)
     }
 
-    pub(super) fn unauthorised(text: &str) -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, text)
+    pub(super) fn not_found(text: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, text)
     }
 
-    /// Browsers ask their users for one.
-    pub(super) fn asking_for_login(self) -> Self {
-        Self { asks_login: true, ..self }
+    pub(super) fn conflict(text: String) -> Self {
+        Self::new(StatusCode::CONFLICT, text)
     }
 
-    pub(super) fn asking_for_workers_login(self) -> Self {
-        Self { asks_worker: true, ..self }
-    }
-
-    pub(super) fn unavailable(text: &str) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    /// The same may be answered in a moment.
+    pub(super) fn unavailable(text: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, text).with_header("retry-after", "1")
     }
 
     /// 409: the refusal itself, with its text beside it.
-    pub(super) fn refused(refusal: &DrainRefusal) -> Self {
-        Self::new(StatusCode::CONFLICT, refusal.to_string()).with(refusal)
+    pub(super) fn refused(refusal: DrainRefusal) -> Self {
+        Self::conflict(refusal.to_string()).with(&refusal)
     }
 
     /// 503, for as long as something lasts that passes by no means in a second.
     pub(super) fn not_ready(reasons: &[String]) -> Self {
-        let error = Self::unavailable(&reasons.join("; ")).with(&NotReady { ready: false, reasons: reasons.to_vec() });
-        Self { passes: false, ..error }
+        let fields = NotReady { ready: false, reasons: reasons.to_vec() };
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reasons.join("; ")).with(&fields)
+    }
+
+    pub(super) fn with_header(mut self, name: &'static str, value: &'static str) -> Self {
+        self.headers.push((name, value));
+        self
     }
 
     /// `fields` is written as an object.
@@ -123,22 +128,7 @@ impl ApiError {
 /// Its body follows in [`explained`], where the address is known.
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut response = self.status.into_response();
-        let headers = response.headers_mut();
-        if self.status == StatusCode::UNAUTHORIZED {
-            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-            if self.asks_login {
-                headers.append(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"mtxfleet\""));
-            }
-        }
-        if self.asks_worker {
-            headers.insert(mtxfleet_wire::LOGIN_HEADER, HeaderValue::from_static("wanted"));
-        }
-        if self.passes {
-            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        }
-        response.extensions_mut().insert(self);
-        response
+        (self.status, AppendHeaders(self.headers.clone()), Extension(self)).into_response()
     }
 }
 

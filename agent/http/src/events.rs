@@ -9,7 +9,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt as _;
 use mtxfleet_node::verdict::kinds;
@@ -47,12 +47,13 @@ pub(super) async fn events(
     remote: Option<Extension<Remote>>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let bad = |text: &str| ApiError::new(StatusCode::BAD_REQUEST, text);
-    let Query(query) =
-        query.map_err(|_| bad("`replay` is the number of past events to send first, 0 to 256; `workers` are names"))?;
+    let Query(query) = query.map_err(|_| {
+        ApiError::bad("`replay` is the number of past events to send first, 0 to 256; `workers` are names")
+    })?;
     let of_workers = query.workers.is_some();
     let workers = query.workers.as_deref().filter(|names| *names != ANY).map(named).transpose();
-    let workers = workers.map_err(|()| bad("`workers` are 1 to 100 names of workers, with commas between them"))?;
+    let workers =
+        workers.map_err(|()| ApiError::bad("`workers` are 1 to 100 names of workers, with commas between them"))?;
     let last_seen = headers.get("last-event-id").and_then(|value| value.to_str().ok());
     let replay = match (query.replay, last_seen) {
         (_, Some(id)) => Replay::After(id.to_owned()),

@@ -145,33 +145,24 @@ struct Client {
 impl Client {
     /// `None` ends the response.
     async fn next(&mut self) -> Option<Bytes> {
-        while let Some(frame) = self.waiting.pop_front() {
-            if let Some(bytes) = self.told(&frame) {
-                return Some(bytes);
-            }
-        }
         let quiet = Instant::now() + KEEP_ALIVE;
         loop {
-            match tokio::time::timeout_at(quiet, self.new.recv()).await {
-                Ok(Ok(frame)) => {
-                    if let Some(bytes) = self.told(&frame) {
-                        return Some(bytes);
+            let frame = match self.waiting.pop_front() {
+                Some(frame) => frame,
+                None => match tokio::time::timeout_at(quiet, self.new.recv()).await {
+                    Ok(Ok(frame)) => frame,
+                    // It is too far behind: the feed that it holds is never closed.
+                    Ok(Err(_)) => {
+                        self.feed.dropped.fetch_add(1, Ordering::Relaxed);
+                        return None;
                     }
-                }
-                Ok(Err(broadcast::error::RecvError::Lagged(_))) => {
-                    self.feed.dropped.fetch_add(1, Ordering::Relaxed);
-                    return None;
-                }
-                Ok(Err(broadcast::error::RecvError::Closed)) => return None,
-                Err(_) => return Some(Bytes::from_static(b": keep-alive\n\n")),
+                    Err(_) => return Some(Bytes::from_static(b": keep-alive\n\n")),
+                },
+            };
+            let Some(workers) = &self.workers else { return Some(frame.whole.clone()) };
+            if let Some(theirs) = frame.share(workers) {
+                return Some(theirs);
             }
-        }
-    }
-
-    fn told(&self, frame: &Frame) -> Option<Bytes> {
-        match &self.workers {
-            Some(workers) => frame.share(workers),
-            None => Some(frame.whole.clone()),
         }
     }
 }

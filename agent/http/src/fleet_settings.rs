@@ -6,11 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
-use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
 use mtxfleet_access::Doorman;
 use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_settings::ClusterKey;
@@ -20,11 +18,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::api::{Api, Login, says};
+use super::api::{Api, Login};
 use super::error::ApiError;
-use super::orders::{busy, parse, read_up_to};
+use super::orders::{Order, answered, busy};
 use super::routes::Shared;
-use super::strangers;
 
 /// Bytes of a text: some thousand cameras and users.
 pub const LONGEST: usize = 1 << 20;
@@ -66,78 +63,44 @@ struct Which {
     version: Option<String>,
 }
 
-pub(super) fn add_to(api: Api) -> Api {
-    api.get(
-        "/v1/settings",
-        show,
-        says("The fleet's settings, with the passwords in them.")
-            .needs(Login::Operator)
-            .asks::<Which>()
-            .gives::<SettingsView>()
-            .fails(&[StatusCode::NOT_FOUND]),
-    )
-    .post(
-        "/v1/settings",
-        change,
-        says("Changes the fleet's settings, on all nodes; refused where they are wrong, or were changed meanwhile.")
-            .needs(Login::Operator)
-            .takes::<SettingsOrder>()
-            .gives::<SettingsVersion>()
-            .fails(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]),
-    )
-    .get(
-        "/v1/settings/history",
-        async |app: Shared, headers: HeaderMap| {
-            app.auth.operator(&headers)?;
-            let history = history(&app);
-            Ok::<_, ApiError>(Json(history.versions().map(|version| history.view(version)).collect::<Vec<_>>()))
-        },
-        says("Who changed the fleet's settings, when and why, the newest first.")
-            .needs(Login::Operator)
-            .gives::<Vec<SettingsVersion>>(),
-    )
-    .get(
-        "/v1/strangers",
-        async |app: Shared, headers: HeaderMap| {
-            app.auth.operator(&headers)?;
-            let settings = &app.settings;
-            let here = strangers::here(&settings.mediamtx, &settings.doorman).await;
-            here.map(Json).map_err(|why| ApiError::unavailable(&why.to_string()))
-        },
-        says("Who is connected to this node and has no login that would let it in again.")
-            .needs(Login::Operator)
-            .gives::<Vec<StrangerView>>(),
-    )
-    .post(
-        exchange::ADDRESS,
-        versions,
-        says("Versions of the settings that another agent lacks, sealed with the cluster key.")
-            .needs(Login::Agent)
-            .takes::<exchange::KnownVersions>()
-            .gives_other("application/octet-stream"),
-    )
+pub(super) fn add_to(api: &mut Api) {
+    api.get("/v1/settings", show)
+        .says("The fleet's settings, with the passwords in them.")
+        .needs(Login::Operator)
+        .asks::<Which>()
+        .gives::<SettingsView>()
+        .fails(&[StatusCode::NOT_FOUND]);
+    api.post("/v1/settings", change)
+        .says("Changes the fleet's settings, on all nodes; refused where they are wrong, or were changed meanwhile.")
+        .needs(Login::Operator)
+        .takes::<SettingsOrder>()
+        .gives::<SettingsVersion>()
+        .fails(&[StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY]);
+    api.get("/v1/settings/history", all_versions)
+        .says("Who changed the fleet's settings, when and why, the newest first.")
+        .needs(Login::Operator)
+        .gives::<Vec<SettingsVersion>>();
+    api.get("/v1/strangers", strangers)
+        .says("Who is connected to this node and has no login that would let it in again.")
+        .needs(Login::Operator)
+        .gives::<Vec<StrangerView>>();
+    api.post(exchange::ADDRESS, versions)
+        .says("Versions of the settings that another agent lacks, sealed with the cluster key.")
+        .needs(Login::Agent)
+        .takes::<exchange::KnownVersions>()
+        .gives_other("application/octet-stream");
 }
 
 fn history(app: &Shared) -> Arc<History> {
     Arc::clone(&app.settings.history.borrow())
 }
 
-async fn show(
-    app: Shared,
-    headers: HeaderMap,
-    query: Result<Query<Which>, QueryRejection>,
-) -> Result<Json<SettingsView>, ApiError> {
-    app.auth.operator(&headers)?;
-    let Query(Which { version }) =
-        query.map_err(|_| ApiError::new(StatusCode::BAD_REQUEST, "there is `version`, a number or a name"))?;
+async fn show(app: Shared, query: Result<Query<Which>, QueryRejection>) -> Result<Json<SettingsView>, ApiError> {
+    let Query(Which { version }) = query.map_err(|_| ApiError::bad("there is `version`, a number or a name"))?;
     let history = history(&app);
+    let unknown = |name| ApiError::not_found(format!("there is no version {name}; GET /v1/settings/history has all"));
     let found = match &version {
-        Some(name) => Some(history.find(name).ok_or_else(|| {
-            ApiError::new(
-                StatusCode::NOT_FOUND,
-                format!("there is no version {name}; GET /v1/settings/history has all"),
-            )
-        })?),
+        Some(name) => Some(history.find(name).ok_or_else(|| unknown(name))?),
         None => history.newest(),
     };
     let text = found.map(|version| version.text.to_string()).unwrap_or_default();
@@ -145,29 +108,27 @@ async fn show(
     Ok(Json(SettingsView { version: found.map(|version| history.view(version)), text, own }))
 }
 
-async fn change(app: Shared, headers: HeaderMap, body: Body) -> Result<Json<SettingsVersion>, ApiError> {
-    app.auth.operator(&headers)?;
-    let order: SettingsOrder = parse(&read_up_to(body, BODY).await?)?;
-    let (answer, answered) = oneshot::channel();
-    app.settings.changes.try_send((order, answer)).map_err(|_| busy())?;
-    match tokio::time::timeout(ANSWER_WITHIN, answered).await {
-        Ok(Ok(Ok(version))) => Ok(Json(version)),
-        Ok(Ok(Err(Refusal::Outdated(why)))) => Err(ApiError::new(StatusCode::CONFLICT, why.to_string())),
-        Ok(Ok(Err(Refusal::Wrong(why)))) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
-        Ok(Err(_)) | Err(_) => {
-            Err(ApiError::unavailable("no answer in time; GET /v1/settings/history says whether it holds"))
-        }
+async fn change(app: Shared, Order(order): Order<SettingsOrder, BODY>) -> Result<Json<SettingsVersion>, ApiError> {
+    let help = "GET /v1/settings/history says whether it holds";
+    match answered(&app.settings.changes, |answer| (order, answer), ANSWER_WITHIN, help).await? {
+        Ok(version) => Ok(Json(version)),
+        Err(Refusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),
+        Err(Refusal::Wrong(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
     }
 }
 
-async fn versions(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.agent(&headers)?;
-    let known: exchange::KnownVersions = parse(&read_up_to(body, BODY).await?)?;
+async fn all_versions(app: Shared) -> Json<Vec<SettingsVersion>> {
+    let history = history(&app);
+    Json(history.versions().map(|version| history.view(version)).collect())
+}
+
+async fn strangers(app: Shared) -> Result<Json<Vec<StrangerView>>, ApiError> {
+    let here = super::strangers::here(&app.settings.mediamtx, &app.settings.doorman).await;
+    here.map(Json).map_err(|why| ApiError::unavailable(why.to_string()))
+}
+
+async fn versions(app: Shared, Order(known): Order<exchange::KnownVersions, BODY>) -> Result<Vec<u8>, ApiError> {
     let (history, key) = (history(&app), app.settings.key);
     let sealed = tokio::task::spawn_blocking(move || exchange::answer(&history, &known, &key)).await;
-    match sealed {
-        Ok(Ok(sealed)) => Ok(([(header::CONTENT_TYPE, "application/octet-stream")], sealed).into_response()),
-        Ok(Err(error)) => Err(ApiError::unavailable(&format!("{error:#}"))),
-        Err(_) => Err(busy()),
-    }
+    sealed.map_err(|_| busy())?.map_err(|error| ApiError::unavailable(format!("{error:#}")))
 }

@@ -93,13 +93,9 @@ impl Answers {
         lock(&self.of_fleet).once(route, now, |now| self.budget.write(&make(now))).map(json)
     }
 
-    pub(super) fn workers<T: Serialize>(
-        &self,
-        route: &'static str,
-        found: &Arc<FoundWorkers>,
-        make: impl FnOnce(&FoundWorkers) -> T,
-    ) -> Result<Response, ApiError> {
-        lock(&self.of_workers).once(route, found, |found| self.budget.write(&make(found))).map(json)
+    /// `/v1/workers`.
+    pub(super) fn workers(&self, found: &Arc<FoundWorkers>) -> Result<Response, ApiError> {
+        lock(&self.of_workers).once("", found, |found| self.budget.write(&found.view())).map(json)
     }
 
     /// The `last` ones, of one role or of both.

@@ -6,7 +6,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema as _, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use super::api::{Api, Login, Operation};
+use super::api::{Login, Operation};
 use super::error::{ApiProblem, PROBLEM};
 
 /// Where every agent has it.
@@ -21,10 +21,6 @@ pub(super) const PATH_NAME: &str = r"^([A-Za-z0-9_-][A-Za-z0-9._~-]*|\.[A-Za-z0-
 /// The document of this agent's HTTP API.
 #[must_use]
 pub fn document() -> Value {
-    describe(&super::routes::api())
-}
-
-pub(super) fn describe(api: &Api) -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.meta_schema = None;
         settings.definitions_path = SCHEMAS.into();
@@ -34,8 +30,8 @@ pub(super) fn describe(api: &Api) -> Value {
     let mut read = settings.for_deserialize().with(|settings| settings.inline_subschemas = true).into_generator();
     let mut orders = Map::new();
     let mut paths = Map::new();
-    for operation in &api.operations {
-        if let Some(body) = &operation.says.body {
+    for operation in &super::routes::api().operations {
+        if let Some(body) = &operation.body {
             orders.insert(body.name.clone(), (body.schema)(&mut read).to_value());
         }
         let path = paths.entry(operation.path.replace("{*", "{")).or_insert_with(|| json!({}));
@@ -71,9 +67,8 @@ pub(super) fn describe(api: &Api) -> Value {
 }
 
 fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Value {
-    let says = &operation.says;
     let mut responses = Map::new();
-    for answer in &says.answers {
+    for answer in &operation.answers {
         let schema = answer.schema.map_or_else(|| json!({ "type": "string" }), |schema| schema(written).to_value());
         let response = responses.entry(answer.status.as_str()).or_insert_with(
             || json!({ "description": answer.status.canonical_reason().unwrap_or_default(), "content": {} }),
@@ -82,7 +77,7 @@ fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaG
     }
     for status in operation.errors() {
         let usual = written.subschema_for::<ApiProblem>().to_value();
-        let schema = match &says.refuses {
+        let schema = match &operation.refuses {
             Some((refused, fields)) if *refused == status => json!({ "allOf": [usual, fields(written).to_value()] }),
             _ => usual,
         };
@@ -96,27 +91,27 @@ fn said(operation: &Operation, written: &mut SchemaGenerator, read: &mut SchemaG
         schema["pattern"] = PATH_NAME.into();
         parameters.push(json!({ "name": "stream", "in": "path", "required": true, "schema": schema }));
     }
-    parameters.extend(says.query.iter().flat_map(|query| of_query(query(read))));
-    parameters.extend(says.header.map(|(name, meaning)| {
+    parameters.extend(operation.query.iter().flat_map(|query| of_query(query(read))));
+    parameters.extend(operation.header.map(|(name, meaning)| {
         json!({ "name": name, "in": "header", "description": meaning, "schema": { "type": "string" } })
     }));
     let mut said = json!({
         "operationId": id(&operation.method, operation.path),
-        "summary": says.summary,
-        "security": match says.needs {
-            Login::None => json!([]),
-            Login::Operator => json!([{ "operator": [] }]),
-            Login::Worker => json!([{ "worker": [] }]),
-            Login::Agent => json!([{ "agent": [] }]),
-            Login::Reader => json!([{ "worker": [] }, { "reader": [] }, { "reader_token": [] }]),
+        "summary": operation.summary,
+        "security": match operation.needs {
+            None => json!([]),
+            Some(Login::Operator) => json!([{ "operator": [] }]),
+            Some(Login::Worker) => json!([{ "worker": [] }]),
+            Some(Login::Agent) => json!([{ "agent": [] }]),
+            Some(Login::Reader) => json!([{ "worker": [] }, { "reader": [] }, { "reader_token": [] }]),
         },
         "parameters": parameters,
         "responses": responses,
     });
-    if !says.details.is_empty() {
-        said["description"] = says.details.into();
+    if !operation.details.is_empty() {
+        said["description"] = operation.details.into();
     }
-    if let Some(body) = &says.body {
+    if let Some(body) = &operation.body {
         let schema = json!({ "$ref": format!("#{SCHEMAS}/{}", body.name) });
         said["requestBody"] =
             json!({ "required": body.is_required, "content": { "application/json": { "schema": schema } } });

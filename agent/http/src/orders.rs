@@ -1,21 +1,22 @@
-//! What changes something, or reports: each needs a credential, has a body that is bounded, and is answered by the event loop.
+//! What changes something, or reports: each has a body that is bounded, and is answered by the event loop.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use mtxfleet_wire::{
-    ControlOrder, DrainOrder, DrainRefusal, DrainView, ForgetOrder, MemberView, NodeFacts, NodeId, RenewalOrder,
-    StreamReport, ToldRecords, WorkerReport,
+    Control, ControlOrder, DrainOrder, DrainView, ForgetOrder, Forgotten, MemberView, NodeFacts, NodeId, ReloadView,
+    Renewal, RenewalOrder, StreamReport, ToldRecords, WorkerReport,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use super::HttpRequest;
 use super::error::ApiError;
@@ -37,36 +38,44 @@ pub(super) struct Accepted {
     accepted: bool,
 }
 
-pub(super) async fn drain(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let body = read(body).await?;
+const ACCEPTED: (StatusCode, Json<Accepted>) = (StatusCode::ACCEPTED, Json(Accepted { accepted: true }));
+
+/// A body of JSON, of so many bytes at most.
+pub(super) struct Order<T, const MOST: usize = BODY>(pub T);
+
+impl<T: DeserializeOwned, S: Sync, const MOST: usize> FromRequest<S> for Order<T, MOST> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        parse(&read(request.into_body(), MOST).await?).map(Self)
+    }
+}
+
+pub(super) async fn drain(app: Shared, body: Body) -> Result<(StatusCode, Json<DrainView>), ApiError> {
+    let body = read(body, BODY).await?;
     let order: DrainOrder = if body.is_empty() { DrainOrder::default() } else { parse(&body)? };
     let status = if order.dry_run { StatusCode::OK } else { StatusCode::ACCEPTED };
     let view = ask(&app, |answer| HttpRequest::Drain { order, answer }).await?;
-    Ok((status, Json(view)).into_response())
+    Ok((status, Json(view.map_err(ApiError::refused)?)))
 }
 
-pub(super) async fn undrain(app: Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let view = ask(&app, |answer| HttpRequest::Undrain { answer }).await?;
-    Ok(Json(view).into_response())
+pub(super) async fn undrain(app: Shared) -> Result<Json<DrainView>, ApiError> {
+    ask(&app, |answer| HttpRequest::Undrain { answer }).await?.map(Json).map_err(ApiError::refused)
 }
 
-pub(super) async fn control(app: Shared, headers: HeaderMap, body: Body, paused: bool) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let order: ControlOrder = parse(&read(body).await?)?;
-    let control = answered(&app, |answer| HttpRequest::Control { order, paused, answer }).await?;
-    Ok(Json(control).into_response())
+pub(super) async fn control(
+    app: Shared,
+    Order(order): Order<ControlOrder>,
+    paused: bool,
+) -> Result<Json<Control>, ApiError> {
+    ask(&app, |answer| HttpRequest::Control { order, paused, answer }).await.map(Json)
 }
 
-pub(super) async fn renew(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let order: RenewalOrder = parse(&read(body).await?)?;
+pub(super) async fn renew(app: Shared, Order(order): Order<RenewalOrder>) -> Result<Json<Option<Renewal>>, ApiError> {
     if let Some(why) = cannot_renew(&order, &app.now().fleet.members) {
-        return Err(ApiError::new(StatusCode::CONFLICT, why));
+        return Err(ApiError::conflict(why));
     }
-    let control = answered(&app, |answer| HttpRequest::Renew { order, answer }).await?;
-    Ok(Json(control.renewal).into_response())
+    Ok(Json(ask(&app, |answer| HttpRequest::Renew { order, answer }).await?.renewal))
 }
 
 fn cannot_renew(order: &RenewalOrder, members: &[MemberView]) -> Option<String> {
@@ -80,72 +89,57 @@ fn cannot_renew(order: &RenewalOrder, members: &[MemberView]) -> Option<String> 
     say_none.then(|| format!("no machine of {role} says which image it has, as those on AWS do; leave the image out"))
 }
 
-pub(super) async fn protect(app: Shared, headers: HeaderMap, protected: bool) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let node = answered(&app, |answer| HttpRequest::Protect { protected, answer }).await?;
-    Ok(Json(node).into_response())
+pub(super) async fn protect(app: Shared, protected: bool) -> Result<Json<MemberView>, ApiError> {
+    ask(&app, |answer| HttpRequest::Protect { protected, answer }).await.map(Json)
 }
 
-pub(super) async fn forget(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let ForgetOrder { stream } = parse(&read(body).await?)?;
+pub(super) async fn forget(app: Shared, Order(order): Order<ForgetOrder>) -> Result<Json<Forgotten>, ApiError> {
+    let stream = order.stream;
     let has_it = |(_, streams): &&(NodeId, Arc<[StreamReport]>)| {
         streams.iter().any(|report| report.owned && report.ready && report.name == stream)
     };
     if let Some((node, _)) = app.now().streams.iter().find(has_it) {
-        let text = format!("{stream} is there, at {node}: there is nothing to forget");
-        return Err(ApiError::new(StatusCode::CONFLICT, text));
+        return Err(ApiError::conflict(format!("{stream} is there, at {node}: there is nothing to forget")));
     }
-    let forgotten = answered(&app, |answer| HttpRequest::Forget { stream, answer }).await?;
-    Ok(Json(forgotten).into_response())
+    ask(&app, |answer| HttpRequest::Forget { stream, answer }).await.map(Json)
 }
 
-pub(super) async fn worker_report(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.worker(&headers)?;
-    let report: WorkerReport = parse(&read(body).await?)?;
-    app.requests.try_send(HttpRequest::WorkerReport(report)).map_err(|_| busy())?;
-    Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })).into_response())
+pub(super) async fn worker_report(app: Shared, Order(report): Order<WorkerReport>) -> impl IntoResponse {
+    app.requests.try_send(HttpRequest::WorkerReport(report)).map(|()| ACCEPTED).map_err(|_| busy())
 }
 
-pub(super) async fn worker_records(app: Shared, headers: HeaderMap, body: Body) -> Result<Response, ApiError> {
-    app.auth.worker(&headers)?;
-    // A balancer names all of its streams.
-    let told: ToldRecords = parse(&read_up_to(body, 4 * BODY).await?)?;
+/// A balancer names all of its streams.
+pub(super) async fn worker_records(app: Shared, Order(told): Order<ToldRecords, { 4 * BODY }>) -> impl IntoResponse {
     app.workers.take(told.records);
     told.balancer.into_iter().for_each(|record| app.workers.take_of_balancer(record));
-    Ok((StatusCode::ACCEPTED, Json(Accepted { accepted: true })).into_response())
+    ACCEPTED
 }
 
 /// The node's answer comes from whoever reads the configuration, not from its event loop.
-pub(super) async fn reload(app: Shared, headers: HeaderMap) -> Result<Response, ApiError> {
-    app.auth.operator(&headers)?;
-    let (answer, answered) = oneshot::channel();
-    app.reloads.try_send(answer).map_err(|_| busy())?;
-    let none = "no answer within 5 s; the agent's log says what came of it";
-    match tokio::time::timeout(ANSWER_WITHIN, answered).await {
-        Ok(Ok(Ok(view))) => Ok(Json(view).into_response()),
-        Ok(Ok(Err(errors))) => Err(ApiError::new(StatusCode::CONFLICT, errors)),
-        Ok(Err(_)) | Err(_) => Err(ApiError::unavailable(none)),
-    }
+pub(super) async fn reload(app: Shared) -> Result<Json<ReloadView>, ApiError> {
+    let help = "the agent's log says what came of it";
+    answered(&app.reloads, |answer| answer, ANSWER_WITHIN, help).await?.map(Json).map_err(ApiError::conflict)
 }
 
-async fn ask(
-    app: &App,
-    request: impl FnOnce(oneshot::Sender<Result<DrainView, DrainRefusal>>) -> HttpRequest,
-) -> Result<DrainView, ApiError> {
-    answered(app, request).await?.map_err(|refusal| ApiError::refused(&refusal))
+/// The event loop's answer.
+async fn ask<T>(app: &App, request: impl FnOnce(oneshot::Sender<T>) -> HttpRequest) -> Result<T, ApiError> {
+    let help = "the order may still be carried out: GET /v1/drain and /v1/orchestrators show whether it was";
+    answered(&app.requests, request, ANSWER_WITHIN, help).await
 }
 
-async fn answered<T>(app: &App, request: impl FnOnce(oneshot::Sender<T>) -> HttpRequest) -> Result<T, ApiError> {
+/// `help`: how to learn what came of a request that was handed over, and not answered.
+pub(super) async fn answered<R, T>(
+    by: &mpsc::Sender<R>,
+    request: impl FnOnce(oneshot::Sender<T>) -> R,
+    within: Duration,
+    help: &str,
+) -> Result<T, ApiError> {
     let (answer, answered) = oneshot::channel();
-    app.requests.try_send(request(answer)).map_err(|_| busy())?;
-    match tokio::time::timeout(ANSWER_WITHIN, answered).await {
+    by.try_send(request(answer)).map_err(|_| busy())?;
+    match tokio::time::timeout(within, answered).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(_)) => Err(ApiError::unavailable("the agent dropped the order; it is stopping")),
-        Err(_) => Err(ApiError::unavailable(
-            "no answer within 5 s; the order may still be carried out: GET /v1/drain and /v1/orchestrators show whether \
-             it was",
-        )),
+        Ok(Err(_)) => Err(ApiError::unavailable(format!("no answer, since the agent is stopping; {help}"))),
+        Err(_) => Err(ApiError::unavailable(format!("no answer within {} s; {help}", within.as_secs()))),
     }
 }
 
@@ -153,11 +147,7 @@ pub(super) fn busy() -> ApiError {
     ApiError::unavailable("the agent has too many orders waiting, or is stopping; nothing was done, try again")
 }
 
-async fn read(body: Body) -> Result<Bytes, ApiError> {
-    read_up_to(body, BODY).await
-}
-
-pub(super) async fn read_up_to(body: Body, most: usize) -> Result<Bytes, ApiError> {
+async fn read(body: Body, most: usize) -> Result<Bytes, ApiError> {
     match tokio::time::timeout(BODY_WITHIN, axum::body::to_bytes(body, most)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(_)) => Err(ApiError::new(
@@ -169,9 +159,8 @@ pub(super) async fn read_up_to(body: Body, most: usize) -> Result<Bytes, ApiErro
 }
 
 /// Serde would take a list for an object, its items for the fields in their order: `[]` for an order of which all may be absent.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    let wrong =
-        |why: String| ApiError::new(StatusCode::BAD_REQUEST, format!("the body is not what is expected: {why}"));
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    let wrong = |why: String| ApiError::bad(format!("the body is not what is expected: {why}"));
     let mut value: Value = serde_json::from_slice(body).map_err(|error| wrong(error.to_string()))?;
     if !value.is_object() {
         return Err(wrong("expected an object, in braces".to_owned()));

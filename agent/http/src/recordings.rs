@@ -20,30 +20,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use axum::Extension;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
+use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Path, Query, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt as _;
+use axum::{BoxError, Extension};
+use futures::{Stream, StreamExt as _};
 use mtxfleet_archive::Archive;
 use mtxfleet_mediamtx::{Credentials, rfc3339};
-use mtxfleet_node::inventory::path_name;
 use mtxfleet_platform::agent_login::AgentLogin;
 use mtxfleet_platform::clock::Clock;
 use mtxfleet_wire::{
     NodeClock, NodeId, RecordedSpan, RecordingsView, StreamName, UnansweredNode, UnixMillis, with_causes,
 };
 use serde::Deserialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use url::Url;
 
 use super::Snapshot;
 use super::budget::{Budget, json};
 use super::error::ApiError;
-use super::routes::App;
-use super::serve::Remote;
+use super::routes::Shared;
 use asked::{HOW_TO_ASK, Wanted, check_time};
 pub(super) use asked::{ListQuery, PlaybackQuery};
 use folders::Folders;
@@ -185,21 +183,16 @@ impl Recordings {
                 self.local(server, "get").query(&wanted.query()).query(&rest)
             }
             (None, Wanted::Time { .. }, None) => {
-                return Err(ApiError::new(StatusCode::NOT_FOUND, "a distribution node holds no recordings"));
+                return Err(ApiError::not_found("a distribution node holds no recordings"));
             }
         };
-        let answer = match tokio::time::timeout(ANSWER_WITHIN, request.send()).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(error)) => {
-                return Err(gateway(&format!("the recording cannot be reached: {}", with_causes(&error))));
-            }
-            Err(_) => {
-                return Err(gateway(&format!("the recording did not answer within {} s", ANSWER_WITHIN.as_secs())));
-            }
-        };
+        let answer = tokio::time::timeout(ANSWER_WITHIN, request.send())
+            .await
+            .map_err(|_| gateway(&format!("the recording did not answer within {} s", ANSWER_WITHIN.as_secs())))?
+            .map_err(|error| gateway(&format!("the recording cannot be reached: {}", with_causes(&error))))?;
         let status = answer.status();
         if status == StatusCode::OK {
-            return Ok(streamed(answer, (permit, peer.is_none().then(under_way))));
+            return Ok(mp4(answer.bytes_stream(), (permit, peer.is_none().then(under_way))));
         }
         let is_missing = status == StatusCode::NOT_FOUND
             || (status == StatusCode::BAD_REQUEST
@@ -219,12 +212,7 @@ impl Recordings {
         own: &NodeId,
     ) -> Result<Vec<RecordedSpan>, String> {
         let Some(server) = &self.settings.server else { return Ok(Vec::new()) };
-        let mut request = self.local(server, "list").query(&[("path", stream.as_str())]);
-        for (name, value) in [("start", &query.start), ("end", &query.end)] {
-            if let Some(value) = value {
-                request = request.query(&[(name, value)]);
-            }
-        }
+        let request = self.local(server, "list").query(&[("path", stream.as_str())]).query(&query.range());
         let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
         let status = answer.status();
         let body = bounded(answer, LIST_BYTES).await?;
@@ -246,7 +234,7 @@ impl Recordings {
     }
 
     async fn spans_of(&self, peer: &Peer, stream: &StreamName, query: &ListQuery) -> Result<RecordingsView, String> {
-        let request = self.remote(peer, "recordings", stream).query(&query.pairs());
+        let request = self.remote(peer, "recordings", stream).query(&query.range()).query(&[("ago", query.ago)]);
         let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
         if answer.status() != StatusCode::OK {
             return Err(format!("its agent answered {}", answer.status()));
@@ -268,15 +256,11 @@ impl Recordings {
 }
 
 pub(super) async fn list(
-    app: State<Arc<App>>,
-    Path(stream): Path<String>,
+    app: Shared,
+    Extension(stream): Extension<StreamName>,
     query: Result<Query<ListQuery>, QueryRejection>,
-    remote: Option<Extension<Remote>>,
-    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let stream = name(stream)?;
-    app.auth.recordings(&headers, remote.map(|Extension(Remote(address))| address), &stream).await?;
-    let Query(query) = query.map_err(|_| bad("`here` is true or false, and `ago` a number of seconds"))?;
+    let Query(query) = query.map_err(|_| ApiError::bad("`here` is true or false, and `ago` a number of seconds"))?;
     for time in [&query.start, &query.end].into_iter().flatten() {
         check_time(time)?;
     }
@@ -294,15 +278,11 @@ pub(super) async fn list(
 }
 
 pub(super) async fn playback(
-    app: State<Arc<App>>,
-    Path(stream): Path<String>,
+    app: Shared,
+    Extension(stream): Extension<StreamName>,
     query: Result<Query<PlaybackQuery>, QueryRejection>,
-    remote: Option<Extension<Remote>>,
-    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let stream = name(stream)?;
-    app.auth.recordings(&headers, remote.map(|Extension(Remote(address))| address), &stream).await?;
-    let Query(query) = query.map_err(|_| bad(HOW_TO_ASK))?;
+    let Query(query) = query.map_err(|_| ApiError::bad(HOW_TO_ASK))?;
     let wanted = Wanted::of(&query)?;
     let snapshot = app.now();
     // Who names another node wants that one's.
@@ -357,15 +337,24 @@ impl Drop for UnderWay {
 }
 
 /// Passed through piece by piece; what is to be held is held until the last one.
-fn streamed(answer: reqwest::Response, held: (OwnedSemaphorePermit, Option<UnderWay>)) -> Response {
-    let body = answer.bytes_stream().map(move |piece| {
+fn mp4<E: Into<BoxError> + 'static>(
+    pieces: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
+    held: impl Send + 'static,
+) -> Response {
+    let body = pieces.map(move |piece| {
         let _held = &held;
-        piece
+        piece.map_err(Into::<BoxError>::into)
     });
-    ([(header::CONTENT_TYPE, HeaderValue::from_static("video/mp4"))], Body::from_stream(body)).into_response()
+    ([(header::CONTENT_TYPE, "video/mp4")], Body::from_stream(body)).into_response()
 }
 
-pub(crate) async fn bounded(mut answer: reqwest::Response, most: usize) -> Result<Vec<u8>, String> {
+/// The body of an answer that is no error, of so many bytes at most.
+pub(crate) async fn fetch(request: reqwest::RequestBuilder, most: usize) -> Result<Vec<u8>, String> {
+    let answer = request.send().await.and_then(reqwest::Response::error_for_status);
+    bounded(answer.map_err(|error| with_causes(&error))?, most).await
+}
+
+async fn bounded(mut answer: reqwest::Response, most: usize) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
     while let Some(piece) = answer.chunk().await.map_err(|error| with_causes(&error))? {
         if body.len() + piece.len() > most {
@@ -380,18 +369,8 @@ fn holds(body: &[u8], text: &str) -> bool {
     String::from_utf8_lossy(body).contains(text)
 }
 
-/// A path of MediaMTX: `..` would lead to another stream in the address of the next agent, where no login is asked again.
-fn name(stream: String) -> Result<StreamName, ApiError> {
-    path_name(&stream).map_err(|why| bad(&why))
-}
-
-fn bad(text: &str) -> ApiError {
-    ApiError::new(StatusCode::BAD_REQUEST, text)
-}
-
 fn gone(stream: &StreamName) -> ApiError {
-    let text = format!("no such recording of {stream} there; GET /v1/recordings/{stream} lists what there is");
-    ApiError::new(StatusCode::NOT_FOUND, text)
+    ApiError::not_found(format!("no such recording of {stream} there; GET /v1/recordings/{stream} lists what there is"))
 }
 
 fn busy() -> ApiError {

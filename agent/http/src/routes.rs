@@ -3,23 +3,22 @@
 use std::sync::{Arc, LazyLock};
 
 use axum::body::Bytes;
+use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::middleware;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::{Json, Router};
-use mtxfleet_platform::clock::Clock;
 use mtxfleet_state::availability_file;
 use mtxfleet_wire::{
-    AvailabilityView, Control, ControlOrder, DecisionView, DrainOrder, DrainRefusal, DrainView, FleetView, ForgetOrder,
-    Forgotten, HealthView, MemberView, OrchestratorView, RecordingsView, ReloadView, Renewal, RenewalOrder, Role,
-    StreamView, ToldRecords, WorkerReport, WorkersView,
+    Control, ControlOrder, DecisionView, DrainOrder, DrainRefusal, DrainView, ForgetOrder, Forgotten, MemberView,
+    RecordingsView, ReloadView, Renewal, RenewalOrder, Role, ToldRecords, WorkerReport, WorkersView,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
-use super::api::{Api, Login, says};
+use super::api::{Api, Login};
 use super::auth::Auth;
 use super::budget::json;
 use super::error::{ApiError, NotReady, explained};
@@ -28,7 +27,7 @@ use super::page::live::{Asked, Live};
 use super::recordings::{self, Recordings};
 use super::{EventFeed, HttpRequest, Metrics, ReloadOrder, Snapshot, events, fleet_settings, openapi, orders, page};
 use crate::fleet_settings::Desk;
-use crate::workers::{FoundWorkers, WorkerRecords};
+use crate::workers::WorkerRecords;
 
 pub(super) struct App {
     pub snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -54,277 +53,196 @@ impl App {
 pub(super) type Shared = State<Arc<App>>;
 
 pub(super) fn router(app: App) -> Router {
-    let api = api().router.fallback(unknown).method_not_allowed_fallback(wrong_method);
+    let api = api().router(&app.auth).fallback(unknown).method_not_allowed_fallback(wrong_method);
     api.layer(middleware::from_fn(explained)).with_state(Arc::new(app))
 }
 
 /// All there is.
 pub(super) fn api() -> Api {
-    let api = Api::default()
-        .get(
-            "/livez",
-            livez,
-            says("Whether the agent works.")
-                .details(
-                    "`ok` while the process and its event loop run, whatever becomes of Redis, MediaMTX or other \
-                     nodes. Restart the agent when it fails, and for nothing else.",
-                )
-                .gives_other("text/plain"),
+    let mut api = Api::default();
+    api.get("/livez", livez)
+        .says("Whether the agent works.")
+        .details(
+            "`ok` while the process and its event loop run, whatever becomes of Redis, MediaMTX or other \
+             nodes. Restart the agent when it fails, and for nothing else.",
         )
-        .get(
-            "/readyz",
-            readyz,
-            says("Whether the node can take new sessions.")
-                .gives::<Ready>()
-                .refuses::<NotReady>(StatusCode::SERVICE_UNAVAILABLE),
+        .gives_other("text/plain");
+    api.get("/readyz", readyz)
+        .says("Whether the node can take new sessions.")
+        .gives::<Ready>()
+        .refuses::<NotReady>(StatusCode::SERVICE_UNAVAILABLE);
+    api.get("/metrics", metrics).says("Figures, in Prometheus's text format.").gives_other("text/plain");
+    api.shows("/v1/health", |now| now.health.clone())
+        .says("Whether all is well with the fleet, and if not, what helps.")
+        .details(
+            "Always 200, whatever is wrong. In its first seconds an agent is not `well`, since it has not \
+             heard everybody.",
+        );
+    api.shows("/v1/node", |now| now.node.clone()).says("This node.");
+    api.shows("/v1/fleet", |now| now.fleet.clone()).says("All nodes.");
+    api.shows("/v1/streams", Snapshot::stream_views).says("All streams on all nodes.");
+    api.get("/v1/workers", workers)
+        .says("What AI workers and balancers say of themselves.")
+        .details(
+            "Gathered from all agents and Redis, once a second at most, however many ask: the 2,000 that \
+             wrote last. `updated` is by this agent's clock from its second look on. 503 when Redis cannot be \
+             read, and no agent knows of any worker.",
         )
-        .get("/metrics", metrics, says("Figures, in Prometheus's text format.").gives_other("text/plain"))
-        .get(
-            "/v1/health",
-            async |app: Shared| app.answers.json("/v1/health", &app.now(), |now| now.health.clone()),
-            says("Whether all is well with the fleet, and if not, what helps.")
-                .details(
-                    "Always 200, whatever is wrong. In its first seconds an agent is not `well`, since it has not \
-                     heard everybody.",
-                )
-                .gives::<HealthView>(),
+        .gives::<WorkersView>();
+    api.shows("/v1/availability", |now| Arc::clone(&now.availability))
+        .says("How available clusters, nodes and streams were.");
+    api.get(availability_file::ADDRESS, record)
+        .says("All that this agent keeps of it on its disk, for agents that have just started.")
+        .details(
+            "A minute old at most; its form may change with a release. An agent that starts asks the three \
+             oldest others for it, and so knows at which hours a camera is usually there.",
         )
-        .get(
-            "/v1/node",
-            async |app: Shared| app.answers.json("/v1/node", &app.now(), |now| now.node.clone()),
-            says("This node.").gives::<MemberView>(),
+        .gives::<serde_json::Value>()
+        .fails(&[StatusCode::NOT_FOUND]);
+    api.get("/v1/events", events::events)
+        .says("Events as they happen, as server-sent events; `data` is a FleetEvent.")
+        .details(
+            "It never ends. A new client is first told the last 256 events again, so that one that comes \
+             late, or comes back, misses none: drop repeats by `id`. A comment comes every 10 s when there is \
+             nothing else. A client 256 events behind is dropped, and a notice or order for more than 400 \
+             legs comes in several events.\n\n\
+             With `workers` come `drain.notice` with their legs, also when they have none there, since nobody \
+             moves to a node that drains; `drain.move` where it has any; `drain.ended` without legs and \
+             cameras; `drain.cancelled`, `camera.handed_over` and `node.state` whole; and no others. An agent \
+             that has heard no other node for 10 s ends such an answer, since it cannot know who drains: ask \
+             another one.",
         )
-        .get(
-            "/v1/fleet",
-            async |app: Shared| app.answers.json("/v1/fleet", &app.now(), |now| now.fleet.clone()),
-            says("All nodes.").gives::<FleetView>(),
+        .asks::<events::EventsQuery>()
+        .header("Last-Event-ID", "The id of the last event that came: those after it are told first.")
+        .gives_other("text/event-stream");
+    api.get("/v1/drain", drain_view)
+        .says("The drain under way, or the last one.")
+        .gives::<DrainView>()
+        .fails(&[StatusCode::NOT_FOUND]);
+    api.post("/v1/drain", orders::drain)
+        .says("Begins a drain of this node, or only says what it would do.")
+        .details(
+            "202 once it has been admitted, 200 with an `outlook` for a `dry_run`. Redis is not asked for \
+             that, and may yet refuse a drain beside another.",
         )
-        .get(
-            "/v1/streams",
-            async |app: Shared| app.answers.json("/v1/streams", &app.now(), Snapshot::stream_views),
-            says("All streams on all nodes.").gives::<Vec<StreamView>>(),
+        .needs(Login::Operator)
+        .may_take::<DrainOrder>()
+        .gives::<DrainView>()
+        .gives_as::<DrainView>(StatusCode::ACCEPTED)
+        .refuses::<DrainRefusal>(StatusCode::CONFLICT);
+    api.delete("/v1/drain", orders::undrain)
+        .says("Cancels the drain, or brings the drained node back.")
+        .needs(Login::Operator)
+        .gives::<DrainView>()
+        .refuses::<DrainRefusal>(StatusCode::CONFLICT);
+    api.shows("/v1/orchestrators", |now| now.orchestrators.clone())
+        .says("Who decides for each role, the plans, the last decisions.");
+    api.get("/v1/decisions", decisions)
+        .says("Decisions with their inputs and reasons, the newest last.")
+        .details("The orchestrator itself has the last 200, other agents the last ten.")
+        .asks::<DecisionsQuery>()
+        .gives::<Vec<DecisionView>>();
+    api.post("/v1/pause", |app, order| orders::control(app, order, true))
+        .says("Lets a role's orchestrator decide and do nothing.")
+        .details(
+            "It decides and records, begins and cancels no drain and launches nothing; drains under way go \
+             on. Any agent takes the order, which gossip passes on and every agent keeps.",
         )
-        .get(
-            "/v1/workers",
-            workers,
-            says("What AI workers and balancers say of themselves.")
-                .details(
-                    "Gathered from all agents and Redis, once a second at most, however many ask: the 2,000 that \
-                     wrote last. `updated` is by this agent's clock from its second look on. 503 when Redis cannot be \
-                     read, and no agent knows of any worker.",
-                )
-                .gives::<WorkersView>(),
+        .needs(Login::Operator)
+        .takes::<ControlOrder>()
+        .gives::<Control>();
+    api.post("/v1/resume", |app, order| orders::control(app, order, false))
+        .says("Lets a role's orchestrator act again.")
+        .needs(Login::Operator)
+        .takes::<ControlOrder>()
+        .gives::<Control>();
+    api.post("/v1/renew", orders::renew)
+        .says("Replaces all machines of a role, one at a time.")
+        .details(
+            "With `image`, which only `begin` takes, a machine is left to be replaced while its `facts.image` \
+             in `/v1/fleet` is among `old_images`: the others that there were when it was ordered. Without, \
+             while its `load.joined_after` is below `since`. 409 where no cloud launched any machine, or none \
+             says its image.",
         )
-        .get(
-            "/v1/availability",
-            async |app: Shared| app.answers.json("/v1/availability", &app.now(), |now| Arc::clone(&now.availability)),
-            says("How available clusters, nodes and streams were.").gives::<AvailabilityView>(),
+        .needs(Login::Operator)
+        .takes::<RenewalOrder>()
+        .gives::<Option<Renewal>>()
+        .fails(&[StatusCode::CONFLICT]);
+    api.post("/v1/protect", |app| orders::protect(app, true))
+        .says("Keeps this node: no plan drains it.")
+        .details(
+            "No orchestrator replaces it either, and drained by a plan it keeps its instance. An operator can \
+             still drain it.",
         )
-        .get(
-            availability_file::ADDRESS,
-            record,
-            says("All that this agent keeps of it on its disk, for agents that have just started.")
-                .details(
-                    "A minute old at most; its form may change with a release. An agent that starts asks the three \
-                     oldest others for it, and so knows at which hours a camera is usually there.",
-                )
-                .gives::<serde_json::Value>()
-                .fails(&[StatusCode::NOT_FOUND]),
+        .needs(Login::Operator)
+        .gives::<MemberView>();
+    api.delete("/v1/protect", |app| orders::protect(app, false))
+        .says("Lets plans drain this node again.")
+        .needs(Login::Operator)
+        .gives::<MemberView>();
+    api.post("/v1/forget", orders::forget)
+        .says("Has this agent miss a camera, or a load balancer, no more that was removed for good.")
+        .details(
+            "Each agent judges by itself which cameras are missing, so ask all of them, as `mtxfleet forget` \
+             does; one that is down hears it from the others when it starts. 409 while the camera is there.",
         )
-        .get(
-            "/v1/events",
-            events::events,
-            says("Events as they happen, as server-sent events; `data` is a FleetEvent.")
-                .details(
-                    "It never ends. A new client is first told the last 256 events again, so that one that comes \
-                     late, or comes back, misses none: drop repeats by `id`. A comment comes every 10 s when there is \
-                     nothing else. A client 256 events behind is dropped, and a notice or order for more than 400 \
-                     legs comes in several events.\n\n\
-                     With `workers` come `drain.notice` with their legs, also when they have none there, since nobody \
-                     moves to a node that drains; `drain.move` where it has any; `drain.ended` without legs and \
-                     cameras; `drain.cancelled`, `camera.handed_over` and `node.state` whole; and no others. An agent \
-                     that has heard no other node for 10 s ends such an answer, since it cannot know who drains: ask \
-                     another one.",
-                )
-                .asks::<events::EventsQuery>()
-                .header("Last-Event-ID", "The id of the last event that came: those after it are told first.")
-                .gives_other("text/event-stream"),
+        .needs(Login::Operator)
+        .takes::<ForgetOrder>()
+        .gives::<Forgotten>()
+        .fails(&[StatusCode::CONFLICT]);
+    api.post("/v1/reload", orders::reload)
+        .says("Reads this node's configuration again, and takes what can change while the agent runs.")
+        .details("409 with every error of the file when it is wrong; then nothing has changed.")
+        .needs(Login::Operator)
+        .gives::<ReloadView>()
+        .fails(&[StatusCode::CONFLICT]);
+    api.post("/v1/worker-reports", orders::worker_report)
+        .says("Takes what a worker reports on a drain, for whichever node it concerns.")
+        .needs(Login::Worker)
+        .takes::<WorkerReport>()
+        .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
+    api.get("/v1/worker-records", worker_records)
+        .says("What AI workers told this agent of themselves.")
+        .gives::<WorkersView>();
+    api.post("/v1/worker-records", orders::worker_records)
+        .says("Takes what balancers, and workers that reach no Redis, say of themselves.")
+        .details("Every 3 s. An agent keeps 5,000 records for a minute.")
+        .needs(Login::Worker)
+        .takes::<ToldRecords>()
+        .gives_as::<orders::Accepted>(StatusCode::ACCEPTED);
+    api.get("/v1/recordings/{*stream}", recordings::list)
+        .says("What recordings of a stream there are, and where.")
+        .details(
+            "Every ingestion node that is there is asked, in service or not, since whoever had a stream \
+             before keeps its recording. Without a time nodes list their newest 2,880 segments; without \
+             `start` the archive, whose `node` is `archive`, tells of its last 30 days. Where a list would be \
+             too long, `unanswered` names the archive and the `start` to go on with.",
         )
-        .get(
-            "/v1/drain",
-            drain_view,
-            says("The drain under way, or the last one.").gives::<DrainView>().fails(&[StatusCode::NOT_FOUND]),
+        .needs(Login::Reader)
+        .asks::<recordings::ListQuery>()
+        .gives::<RecordingsView>();
+    api.get("/v1/playback/{*stream}", recordings::playback)
+        .says("A recording, as fragmented MP4; or what frames a file of it has.")
+        .details(
+            "As MediaMTX writes it, from the keyframe at or before `start`, as far as it was written: the \
+             last 200 ms come late. The archive's ends where recording began anew: ask again for what \
+             follows. 404 when nothing is recorded there and then. 128 answers at a time for each agent, and \
+             503 over that: ask for a minute at a time, so that all get their turn. A piece that does not \
+             come within 10 s ends the answer.",
         )
-        .post(
-            "/v1/drain",
-            orders::drain,
-            says("Begins a drain of this node, or only says what it would do.")
-                .details(
-                    "202 once it has been admitted, 200 with an `outlook` for a `dry_run`. Redis is not asked for \
-                     that, and may yet refuse a drain beside another.",
-                )
-                .needs(Login::Operator)
-                .may_take::<DrainOrder>()
-                .gives::<DrainView>()
-                .gives_as::<DrainView>(StatusCode::ACCEPTED)
-                .refuses::<DrainRefusal>(StatusCode::CONFLICT),
-        )
-        .delete(
-            "/v1/drain",
-            orders::undrain,
-            says("Cancels the drain, or brings the drained node back.")
-                .needs(Login::Operator)
-                .gives::<DrainView>()
-                .refuses::<DrainRefusal>(StatusCode::CONFLICT),
-        )
-        .get(
-            "/v1/orchestrators",
-            async |app: Shared| app.answers.json("/v1/orchestrators", &app.now(), |now| now.orchestrators.clone()),
-            says("Who decides for each role, the plans, the last decisions.").gives::<Vec<OrchestratorView>>(),
-        )
-        .get(
-            "/v1/decisions",
-            decisions,
-            says("Decisions with their inputs and reasons, the newest last.")
-                .details("The orchestrator itself has the last 200, other agents the last ten.")
-                .asks::<DecisionsQuery>()
-                .gives::<Vec<DecisionView>>(),
-        )
-        .post(
-            "/v1/pause",
-            async |app: Shared, headers: HeaderMap, body| orders::control(app, headers, body, true).await,
-            says("Lets a role's orchestrator decide and do nothing.")
-                .details(
-                    "It decides and records, begins and cancels no drain and launches nothing; drains under way go \
-                     on. Any agent takes the order, which gossip passes on and every agent keeps.",
-                )
-                .needs(Login::Operator)
-                .takes::<ControlOrder>()
-                .gives::<Control>(),
-        )
-        .post(
-            "/v1/resume",
-            async |app: Shared, headers: HeaderMap, body| orders::control(app, headers, body, false).await,
-            says("Lets a role's orchestrator act again.")
-                .needs(Login::Operator)
-                .takes::<ControlOrder>()
-                .gives::<Control>(),
-        )
-        .post(
-            "/v1/renew",
-            orders::renew,
-            says("Replaces all machines of a role, one at a time.")
-                .details(
-                    "With `image`, which only `begin` takes, a machine is left to be replaced while its `facts.image` \
-                     in `/v1/fleet` is among `old_images`: the others that there were when it was ordered. Without, \
-                     while its `load.joined_after` is below `since`. 409 where no cloud launched any machine, or none \
-                     says its image.",
-                )
-                .needs(Login::Operator)
-                .takes::<RenewalOrder>()
-                .gives::<Option<Renewal>>()
-                .fails(&[StatusCode::CONFLICT]),
-        )
-        .post(
-            "/v1/protect",
-            async |app: Shared, headers: HeaderMap| orders::protect(app, headers, true).await,
-            says("Keeps this node: no plan drains it.")
-                .details(
-                    "No orchestrator replaces it either, and drained by a plan it keeps its instance. An operator can \
-                     still drain it.",
-                )
-                .needs(Login::Operator)
-                .gives::<MemberView>(),
-        )
-        .delete(
-            "/v1/protect",
-            async |app: Shared, headers: HeaderMap| orders::protect(app, headers, false).await,
-            says("Lets plans drain this node again.").needs(Login::Operator).gives::<MemberView>(),
-        )
-        .post(
-            "/v1/forget",
-            orders::forget,
-            says("Has this agent miss a camera, or a load balancer, no more that was removed for good.")
-                .details(
-                    "Each agent judges by itself which cameras are missing, so ask all of them, as `mtxfleet forget` \
-                     does; one that is down hears it from the others when it starts. 409 while the camera is there.",
-                )
-                .needs(Login::Operator)
-                .takes::<ForgetOrder>()
-                .gives::<Forgotten>()
-                .fails(&[StatusCode::CONFLICT]),
-        )
-        .post(
-            "/v1/reload",
-            orders::reload,
-            says("Reads this node's configuration again, and takes what can change while the agent runs.")
-                .details("409 with every error of the file when it is wrong; then nothing has changed.")
-                .needs(Login::Operator)
-                .gives::<ReloadView>()
-                .fails(&[StatusCode::CONFLICT]),
-        )
-        .post(
-            "/v1/worker-reports",
-            orders::worker_report,
-            says("Takes what a worker reports on a drain, for whichever node it concerns.")
-                .needs(Login::Worker)
-                .takes::<WorkerReport>()
-                .gives_as::<orders::Accepted>(StatusCode::ACCEPTED),
-        )
-        .get(
-            "/v1/worker-records",
-            async |app: Shared| app.answers.json("/v1/worker-records", &app.now(), |_| app.workers.here()),
-            says("What AI workers told this agent of themselves.").gives::<WorkersView>(),
-        )
-        .post(
-            "/v1/worker-records",
-            orders::worker_records,
-            says("Takes what balancers, and workers that reach no Redis, say of themselves.")
-                .details("Every 3 s. An agent keeps 5,000 records for a minute.")
-                .needs(Login::Worker)
-                .takes::<ToldRecords>()
-                .gives_as::<orders::Accepted>(StatusCode::ACCEPTED),
-        )
-        .get(
-            "/v1/recordings/{*stream}",
-            recordings::list,
-            says("What recordings of a stream there are, and where.")
-                .details(
-                    "Every ingestion node that is there is asked, in service or not, since whoever had a stream \
-                     before keeps its recording. Without a time nodes list their newest 2,880 segments; without \
-                     `start` the archive, whose `node` is `archive`, tells of its last 30 days. Where a list would be \
-                     too long, `unanswered` names the archive and the `start` to go on with.",
-                )
-                .needs(Login::Reader)
-                .asks::<recordings::ListQuery>()
-                .gives::<RecordingsView>(),
-        )
-        .get(
-            "/v1/playback/{*stream}",
-            recordings::playback,
-            says("A recording, as fragmented MP4; or what frames a file of it has.")
-                .details(
-                    "As MediaMTX writes it, from the keyframe at or before `start`, as far as it was written: the \
-                     last 200 ms come late. The archive's ends where recording began anew: ask again for what \
-                     follows. 404 when nothing is recorded there and then. 128 answers at a time for each agent, and \
-                     503 over that: ask for a minute at a time, so that all get their turn. A piece that does not \
-                     come within 10 s ends the answer.",
-                )
-                .needs(Login::Reader)
-                .asks::<recordings::PlaybackQuery>()
-                .gives_other("video/mp4")
-                .gives::<serde_json::Value>()
-                .fails(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]),
-        )
-        .get(openapi::ADDRESS, document, says("This document.").gives::<serde_json::Value>());
-    let api = api.get(
-        "/page.json",
-        page_news,
-        says("What has changed on the status page; its form is the page's own.")
-            .asks::<Asked>()
-            .gives::<serde_json::Value>(),
-    );
-    page::add_to(fleet_settings::add_to(api))
+        .needs(Login::Reader)
+        .asks::<recordings::PlaybackQuery>()
+        .gives_other("video/mp4")
+        .gives::<serde_json::Value>()
+        .fails(&[StatusCode::NOT_FOUND, StatusCode::BAD_GATEWAY]);
+    api.get(openapi::ADDRESS, document).says("This document.").gives::<serde_json::Value>();
+    api.get("/page.json", page_news)
+        .says("What has changed on the status page; its form is the page's own.")
+        .asks::<Asked>()
+        .gives::<serde_json::Value>();
+    fleet_settings::add_to(&mut api);
+    page::add_to(&mut api);
+    api
 }
 
 /// It is the same as long as the agent runs.
@@ -341,31 +259,24 @@ struct Ready {
 }
 
 /// For the status page.
-async fn page_news(
-    app: Shared,
-    query: Result<Query<Asked>, axum::extract::rejection::QueryRejection>,
-) -> Result<Response, ApiError> {
-    let Query(asked) = query.map_err(|_| {
-        let text = "there are `since`, which the last answer gave, and `all`, which is 1";
-        ApiError::new(StatusCode::BAD_REQUEST, text)
-    })?;
+async fn page_news(app: Shared, query: Result<Query<Asked>, QueryRejection>) -> Result<Response, ApiError> {
+    let Query(asked) =
+        query.map_err(|_| ApiError::bad("there are `since`, which the last answer gave, and `all`, which is 1"))?;
     app.live.answer(app.snapshot.clone(), Some(&app.workers), &asked).await.map(json)
 }
 
 /// This process works: its HTTP answers and its event loop runs.
-async fn livez(app: Shared) -> Response {
+async fn livez(app: Shared) -> Result<&'static str, ApiError> {
     if app.requests.is_closed() {
-        return ApiError::unavailable("the agent's event loop has ended; restart the agent").into_response();
+        return Err(ApiError::unavailable("the agent's event loop has ended; restart the agent"));
     }
-    "ok\n".into_response()
+    Ok("ok\n")
 }
 
 /// This node can take new sessions.
-async fn readyz(app: Shared) -> Response {
-    match &app.now().ready {
-        Ok(()) => Json(Ready { ready: true }).into_response(),
-        Err(reasons) => ApiError::not_ready(reasons).into_response(),
-    }
+async fn readyz(app: Shared) -> Result<Json<Ready>, ApiError> {
+    app.now().ready.as_ref().map_err(|reasons| ApiError::not_ready(reasons))?;
+    Ok(Json(Ready { ready: true }))
 }
 
 async fn metrics(app: Shared) -> Result<Response, ApiError> {
@@ -376,7 +287,7 @@ async fn drain_view(app: Shared) -> Result<Response, ApiError> {
     let now = app.now();
     if now.drain.is_none() {
         let text = "this node is in no drain, and remembers none; POST /v1/drain begins one";
-        return Err(ApiError::new(StatusCode::NOT_FOUND, text));
+        return Err(ApiError::not_found(text));
     }
     app.answers.json("/v1/drain", &now, |now| now.drain.clone())
 }
@@ -390,13 +301,9 @@ struct DecisionsQuery {
     last: Option<usize>,
 }
 
-async fn decisions(
-    app: Shared,
-    query: Result<Query<DecisionsQuery>, axum::extract::rejection::QueryRejection>,
-) -> Result<Response, ApiError> {
+async fn decisions(app: Shared, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
     let Query(query) = query.map_err(|_| {
-        let text = "there are `role`, which is ingestion or distribution, and `last`, how many to show";
-        ApiError::new(StatusCode::BAD_REQUEST, text)
+        ApiError::bad("there are `role`, which is ingestion or distribution, and `last`, how many to show")
     })?;
     app.answers.decisions(&app.now(), query.role, query.last)
 }
@@ -405,25 +312,20 @@ async fn record(app: Shared) -> Result<Response, ApiError> {
     let file = Arc::clone(&app.record);
     let read = tokio::task::spawn_blocking(move || file.content()).await;
     let Ok(Ok(record)) = read else {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "this agent has written none yet; it does so every minute"));
+        return Err(ApiError::not_found("this agent has written none yet; it does so every minute"));
     };
     record.map(json)
 }
 
+async fn worker_records(app: Shared) -> Result<Response, ApiError> {
+    app.answers.json("/v1/worker-records", &app.now(), |_| app.workers.here())
+}
+
 async fn workers(app: Shared) -> Result<Response, ApiError> {
     let found = app.workers.read().await.map_err(|why| {
-        ApiError::unavailable(&format!("workers' figures are in Redis, which cannot be read now: {why}"))
+        ApiError::unavailable(format!("workers' figures are in Redis, which cannot be read now: {why}"))
     })?;
-    app.answers.workers("/v1/workers", &found, |found| {
-        let FoundWorkers { records, left_out, whole, balancers, .. } = found;
-        WorkersView {
-            at: Clock::wall(),
-            workers: records.clone(),
-            left_out: *left_out,
-            whole: *whole,
-            balancers: balancers.clone(),
-        }
-    })
+    app.answers.workers(&found)
 }
 
 async fn unknown(request: Request) -> ApiError {
@@ -432,7 +334,7 @@ async fn unknown(request: Request) -> ApiError {
         there.dedup();
         there.join(", ")
     });
-    ApiError::new(StatusCode::NOT_FOUND, format!("there is no {}; there are {}", request.uri().path(), *THERE))
+    ApiError::not_found(format!("there is no {}; there are {}", request.uri().path(), *THERE))
 }
 
 async fn wrong_method(request: Request) -> ApiError {

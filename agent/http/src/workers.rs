@@ -16,7 +16,7 @@ use mtxfleet_wire::{BalancerRecord, Liveness, UnixMillis, WorkerRecord, WorkersV
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::recordings::bounded;
+use super::recordings::fetch;
 use super::{Auth, Snapshot};
 
 /// How old an answer may be, a failure too: however many pages are open, Redis and the other agents are asked once in this time.
@@ -54,6 +54,13 @@ pub struct FoundWorkers {
     /// Somebody is silent who may have heard others, or nobody takes what workers tell.
     pub is_unsure: bool,
     pub balancers: Vec<BalancerRecord>,
+}
+
+impl FoundWorkers {
+    pub(super) fn view(&self) -> WorkersView {
+        let (workers, balancers) = (self.records.clone(), self.balancers.clone());
+        WorkersView { at: Clock::wall(), workers, left_out: self.left_out, whole: self.whole, balancers }
+    }
 }
 
 type Answer = Result<Arc<FoundWorkers>, String>;
@@ -225,9 +232,8 @@ impl Sources {
 
     /// `None` for one that does not answer, or is of a release before and knows of no workers.
     async fn ask(&self, agent: Option<String>) -> Option<WorkersView> {
-        let url = format!("{}/v1/worker-records", agent?.trim_end_matches('/'));
-        let answer = self.http.get(url).timeout(ANSWER_WITHIN).send().await.ok()?.error_for_status().ok()?;
-        serde_json::from_slice(&bounded(answer, ANSWER_BYTES).await.ok()?).ok()
+        let url = format!("{}/v1/worker-records", agent?);
+        serde_json::from_slice(&fetch(self.http.get(url).timeout(ANSWER_WITHIN), ANSWER_BYTES).await.ok()?).ok()
     }
 }
 

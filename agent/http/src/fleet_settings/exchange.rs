@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use mtxfleet_platform::agent_login::AgentLogin;
 use mtxfleet_seal::{Cipher, NONCE, TAG};
 use mtxfleet_settings::ClusterKey;
@@ -12,6 +12,8 @@ use mtxfleet_versions::{History, Version};
 use mtxfleet_wire::SettingsId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::recordings::fetch;
 
 pub const ADDRESS: &str = "/v1/settings/versions";
 
@@ -69,12 +71,7 @@ pub async fn ask(
 ) -> anyhow::Result<Vec<Arc<Version>>> {
     let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
     let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(WITHIN), true);
-    let mut response = request.send().await?.error_for_status()?;
-    let mut sealed = Vec::new();
-    while let Some(piece) = response.chunk().await? {
-        ensure!(sealed.len() + piece.len() <= LONGEST, "more than {LONGEST} bytes");
-        sealed.extend_from_slice(&piece);
-    }
+    let sealed = fetch(request, LONGEST).await.map_err(anyhow::Error::msg)?;
     let versions: Vec<Version> = serde_json::from_slice(&open(&sealed, keys)?)?;
     Ok(versions.into_iter().map(Arc::new).collect())
 }

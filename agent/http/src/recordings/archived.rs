@@ -3,15 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, header};
-use axum::response::{IntoResponse as _, Response};
-use futures::StreamExt as _;
+use axum::response::Response;
 use mtxfleet_archive::Archive;
 use mtxfleet_wire::{NodeId, RecordedSpan, StreamName, UnansweredNode, UnixMillis};
 use tokio::time::timeout;
 
-use super::{ListQuery, Recordings, SOON, Wanted, busy, gateway, rfc3339};
+use super::{ListQuery, Recordings, SOON, Wanted, busy, gateway, mp4, rfc3339};
 use crate::error::ApiError;
 
 impl Recordings {
@@ -53,12 +50,6 @@ impl Recordings {
         let Some(start) = rfc3339::parse(start).filter(|start| *start < since) else { return Ok(None) };
         let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
         let playing = archive.play(stream, start, Duration::from_secs_f64(*duration), since).await;
-        let Some(playing) = playing.map_err(|why| gateway(&format!("the archive: {why}")))? else { return Ok(None) };
-        let body = playing.map(move |piece| {
-            let _held = &permit;
-            piece
-        });
-        let kind = (header::CONTENT_TYPE, HeaderValue::from_static("video/mp4"));
-        Ok(Some(([kind], Body::from_stream(body)).into_response()))
+        Ok(playing.map_err(|why| gateway(&format!("the archive: {why}")))?.map(|playing| mp4(playing, permit)))
     }
 }

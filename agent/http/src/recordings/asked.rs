@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::folders::Asked;
 use super::segments::Position;
-use super::{ANSWER_WITHIN, SOON, bad, rfc3339};
+use super::{ANSWER_WITHIN, SOON, rfc3339};
 use crate::error::ApiError;
 
 /// Seconds that one request may ask for.
@@ -45,10 +45,9 @@ impl ListQuery {
         self.ago.map_or(Asked::Between(from.unwrap_or(UnixMillis(0)), to), near)
     }
 
-    pub(super) fn pairs(&self) -> Vec<(&'static str, String)> {
-        let ago = self.ago.map(|ago| ago.to_string());
-        let all = [("start", self.start.clone()), ("end", self.end.clone()), ("ago", ago)];
-        all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    /// As parameters of a request, in which `None` is left out.
+    pub(super) fn range(&self) -> [(&'static str, Option<&str>); 2] {
+        [("start", self.start.as_deref()), ("end", self.end.as_deref())]
     }
 }
 
@@ -93,18 +92,15 @@ impl Wanted {
     pub(super) fn of(query: &PlaybackQuery) -> Result<Self, ApiError> {
         if let (Some(run), Some(segment)) = (&query.run, query.segment) {
             let near = query.start.as_deref().and_then(rfc3339::parse);
-            return Ok(Self::Segment(Position {
-                run: run.clone(),
-                segment,
-                from: query.from,
-                index: query.index,
-                near,
-            }));
+            let (run, from, index) = (run.clone(), query.from, query.index);
+            return Ok(Self::Segment(Position { run, segment, from, index, near }));
         }
-        let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else { return Err(bad(HOW_TO_ASK)) };
+        let (Some(start), Some(duration)) = (query.start.clone(), query.duration) else {
+            return Err(ApiError::bad(HOW_TO_ASK));
+        };
         check_time(&start)?;
         if !(duration > 0.0 && duration <= LONGEST) {
-            return Err(bad(&format!(
+            return Err(ApiError::bad(format!(
                 "`duration` is over 0 and at most {LONGEST} seconds; ask again for what follows"
             )));
         }
@@ -141,6 +137,6 @@ pub(super) const HOW_TO_ASK: &str =
 pub(super) fn check_time(time: &str) -> Result<(), ApiError> {
     match rfc3339::is_time(time) {
         true => Ok(()),
-        false => Err(bad(&format!("{time:?} is no time; write RFC 3339, such as 2026-01-31T12:00:00.5Z"))),
+        false => Err(ApiError::bad(format!("{time:?} is no time; write RFC 3339, such as 2026-01-31T12:00:00.5Z"))),
     }
 }

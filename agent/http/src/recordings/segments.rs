@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use axum::body::{Body, Bytes};
-use axum::http::{HeaderValue, header};
+use axum::body::Bytes;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use mtxfleet_ai_client::segment::{self, Head, Index};
@@ -18,7 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::folders::{Asked, Folders};
-use super::{Recordings, UnderWay};
+use super::{Recordings, UnderWay, mp4};
 use crate::budget::json;
 
 /// Read from the disk at a time.
@@ -78,18 +77,13 @@ impl Recordings {
         let Some(Rest { head, file, from, to }) = rest else { return Ok(None) };
         let mut file = tokio::fs::File::from_std(file);
         file.seek(io::SeekFrom::Start(from)).await?;
-        let fragments = futures::stream::try_unfold((file, to - from), move |(mut file, left)| {
-            let _held = &held;
-            async move {
-                let mut piece = vec![0; left.min(PIECE) as usize];
-                file.read_exact(&mut piece).await?;
-                let left = left - piece.len() as u64;
-                Ok::<_, io::Error>((!piece.is_empty()).then(|| (Bytes::from(piece), (file, left))))
-            }
+        let fragments = futures::stream::try_unfold((file, to - from), |(mut file, left)| async move {
+            let mut piece = vec![0; left.min(PIECE) as usize];
+            file.read_exact(&mut piece).await?;
+            let left = left - piece.len() as u64;
+            Ok::<_, io::Error>((!piece.is_empty()).then(|| (Bytes::from(piece), (file, left))))
         });
-        let body = futures::stream::once(async { Ok(Bytes::from(head)) }).chain(fragments);
-        let kind = (header::CONTENT_TYPE, HeaderValue::from_static("video/mp4"));
-        Ok(Some(([kind], Body::from_stream(body)).into_response()))
+        Ok(Some(mp4(futures::stream::once(async { Ok(Bytes::from(head)) }).chain(fragments), held)))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Which nodes have recordings, and whose is meant by who names none.
 
-use axum::http::StatusCode;
 use mtxfleet_wire::{
     Liveness, MemberView, NodeFacts, NodeId, RecordedSpan, RecordingsView, Role, StreamName, UnansweredNode, UnixMillis,
 };
@@ -68,7 +67,7 @@ pub(super) fn source(snapshot: &Snapshot, wanted: &str) -> Result<Option<Peer>, 
         return Ok(None);
     }
     let peer = peers(snapshot).into_iter().find(|peer| peer.node.as_str() == wanted);
-    let unknown = || ApiError::new(StatusCode::NOT_FOUND, format!("{wanted:?} is no ingestion node that is there"));
+    let unknown = || ApiError::not_found(format!("{wanted:?} is no ingestion node that is there"));
     peer.map(Some).ok_or_else(unknown)
 }
 
