@@ -13,25 +13,18 @@ use mtxfleet_wire::StrangerView;
 /// # Errors
 /// MediaMTX does not say who is connected.
 pub async fn here(mediamtx: &MediaMtx, doorman: &Doorman) -> Result<Vec<StrangerView>, ServerProblem> {
-    let clients = mediamtx.clients().await?.into_iter();
-    let strangers = clients.filter(|client| client.user != FLEET_USER && !doorman.knows(&question(client)));
-    let view = |client: ConnectedClient| StrangerView {
-        stream: client.path,
-        publishes: client.publishes,
-        protocol: client.protocol.to_string(),
-        address: client.remote,
-        user: client.user,
-    };
-    Ok(strangers.map(view).collect())
+    let mut clients = mediamtx.clients().await?;
+    clients.retain(|client| client.user != FLEET_USER && !doorman.knows(&question(client)));
+    Ok(clients)
 }
 
 fn question(client: &ConnectedClient) -> Question {
-    let ip = client.remote.parse::<SocketAddr>().map(|remote| remote.ip().to_canonical().to_string());
+    let ip = client.address.parse::<SocketAddr>().map(|remote| remote.ip().to_canonical().to_string());
     Question {
         ip: ip.unwrap_or_default(),
         user: client.user.clone(),
         action: if client.publishes { "publish" } else { "read" }.to_owned(),
-        path: client.path.clone(),
+        path: client.stream.clone(),
         ..Question::default()
     }
 }

@@ -30,16 +30,10 @@ pub enum SettingsError {
     Host(Url),
     #[error("mediamtx.api: put the credentials in mediamtx.user and mediamtx.password, not in the URL")]
     CredentialsInUrl,
-    #[error("mediamtx.user or mediamtx.password holds characters that no header can carry")]
-    Credentials,
 }
 
-pub(super) enum Answer<'a> {
-    /// 200, and its body.
-    Body(&'a [u8]),
-    /// 404: the session, or the whole list, is not there.
-    NotFound,
-}
+/// The body of a 200. `None` is 404: the session, or the whole list, is not there.
+type Answer<'a> = Result<Option<&'a [u8]>, ServerProblem>;
 
 #[derive(Debug)]
 pub(super) struct Client {
@@ -82,16 +76,16 @@ impl Client {
         let shown = api.host_str().ok_or_else(no_host)?;
         let port = api.port_or_known_default().ok_or_else(no_host)?;
         let authorization = credentials.map(|credentials| {
-            let mut value = HeaderValue::try_from(credentials.basic()).map_err(|_| SettingsError::Credentials)?;
+            let mut value = HeaderValue::try_from(credentials.basic()).expect("base64 fits into a header");
             value.set_sensitive(true);
-            Ok(value)
+            value
         });
         Ok(Self {
             host: shown.trim_start_matches('[').trim_end_matches(']').to_owned(),
             port,
             authority: HeaderValue::try_from(format!("{shown}:{port}")).map_err(|_| no_host())?,
             prefix: api.path().trim_end_matches('/').to_owned(),
-            authorization: authorization.transpose()?,
+            authorization,
             connection: None,
             connections: 0,
             body: Vec::new(),
@@ -103,34 +97,13 @@ impl Client {
         self.connections
     }
 
-    pub(super) async fn get(&mut self, path_and_query: &str) -> Result<Answer<'_>, ServerProblem> {
+    pub(super) async fn get(&mut self, path_and_query: &str) -> Answer<'_> {
         self.exchange(Method::GET, path_and_query, Bytes::new()).await
-    }
-
-    pub(super) async fn post(&mut self, path_and_query: &str) -> Result<Answer<'_>, ServerProblem> {
-        self.exchange(Method::POST, path_and_query, Bytes::new()).await
-    }
-
-    pub(super) async fn post_json(&mut self, path_and_query: &str, body: Bytes) -> Result<Answer<'_>, ServerProblem> {
-        self.exchange(Method::POST, path_and_query, body).await
-    }
-
-    pub(super) async fn patch_json(&mut self, path_and_query: &str, body: Bytes) -> Result<Answer<'_>, ServerProblem> {
-        self.exchange(Method::PATCH, path_and_query, body).await
-    }
-
-    pub(super) async fn delete(&mut self, path_and_query: &str) -> Result<Answer<'_>, ServerProblem> {
-        self.exchange(Method::DELETE, path_and_query, Bytes::new()).await
     }
 
     /// The connection is put back only when the whole body has been read: an exchange that fails or is dropped
     /// half-way takes its connection along, so that no later one reads its rest.
-    async fn exchange(
-        &mut self,
-        method: Method,
-        path_and_query: &str,
-        body: Bytes,
-    ) -> Result<Answer<'_>, ServerProblem> {
+    pub(super) async fn exchange(&mut self, method: Method, path_and_query: &str, body: Bytes) -> Answer<'_> {
         let kept = self.connection.take().filter(|connection| connection.sender.is_ready());
         let was_kept = kept.is_some();
         let mut connection = match kept {
@@ -153,8 +126,8 @@ impl Client {
                 "a web page instead of JSON: does mediamtx.api ({}) point at MediaMTX's API?",
                 self.shown()
             ))),
-            StatusCode::OK => Ok(Answer::Body(&self.body)),
-            StatusCode::NOT_FOUND => Ok(Answer::NotFound),
+            StatusCode::OK => Ok(Some(&self.body)),
+            StatusCode::NOT_FOUND => Ok(None),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(ServerProblem::Odd(format!(
                 "{}: render mediamtx.yml again, or, where the file is your own, set mediamtx.user and mediamtx.password to a user \
                  that has the permission `action: api`",
@@ -195,10 +168,8 @@ impl Client {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|e| self.away(&e))?;
-        let driver = tokio::spawn(async move {
-            // What goes wrong shows in the exchange that it breaks.
-            let _ = driver.await;
-        });
+        // What goes wrong shows in the exchange that it breaks.
+        let driver = tokio::spawn(driver);
         self.connections += 1;
         Ok(Connection { sender, driver: driver.abort_handle() })
     }

@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use hyper::Method;
 use mtxfleet_node::server::sample::Protocol;
 use mtxfleet_wire::StreamName;
 
-use super::client::{Answer, Client};
-use super::{MediaMtx, ServerProblem, listing};
+use super::{MediaMtx, ServerProblem};
 
 /// A text that only sources of RTSP have a use for, and for which MediaMTX closes a path.
 const SETTING: &str = "rtspRangeStart";
@@ -49,8 +48,8 @@ pub(super) fn is_added(setting: &str) -> bool {
     setting == ADDED
 }
 
-fn settings(value: &str) -> Bytes {
-    serde_json::json!({ SETTING: value }).to_string().into()
+fn settings(value: &str) -> String {
+    serde_json::json!({ SETTING: value }).to_string()
 }
 
 impl MediaMtx {
@@ -66,7 +65,7 @@ impl MediaMtx {
     ) -> Result<(), ServerProblem> {
         // Looked for first: an answer that does not come says nothing of whose path there is.
         let (changed, then) = match self.setting_of(stream).await? {
-            None => (self.add(stream).await.map(|()| true), Then::Deleted),
+            None => (self.put_path("add", stream, &settings(ADDED)).await.map(|_| true), Then::Deleted),
             Some(left) if is_added(&left) => (Ok(true), Then::Deleted),
             Some(before) => (self.change(stream, &format!("{CHANGED}{before}")).await, Then::AsBefore(before)),
         };
@@ -78,14 +77,9 @@ impl MediaMtx {
         changed.and(done)
     }
 
-    async fn add(&self, stream: &StreamName) -> Result<(), ServerProblem> {
-        let (path, body) = (format!("/v3/config/paths/add/{stream}"), settings(ADDED));
-        self.act(async |client: &mut Client| client.post_json(&path, body).await.map(|_| ())).await
-    }
-
     /// Puts right what is left of an agent that ended while it disconnected somebody.
     pub(super) async fn put_paths_right(&self) -> Result<(), ServerProblem> {
-        for path in self.act(async |client: &mut Client| listing::configured(client).await).await? {
+        for path in self.configured().await? {
             if let (Ok(stream), Some(then)) = (StreamName::new(path.name), Then::of(&path.range_start)) {
                 self.put_right(&stream, &then).await?;
             }
@@ -97,11 +91,7 @@ impl MediaMtx {
         let mut tries = 0;
         loop {
             let done = match then {
-                Then::Deleted => {
-                    let path = format!("/v3/config/paths/delete/{stream}");
-                    let delete = async |client: &mut Client| client.delete(&path).await.map(|_gone_now_or_before| ());
-                    self.act(delete).await
-                }
+                Then::Deleted => self.delete_path(stream).await,
                 Then::AsBefore(before) => self.change(stream, before).await.map(|_there_or_gone| ()),
             };
             match done {
@@ -122,8 +112,7 @@ impl MediaMtx {
 
     /// False: there is no such path.
     async fn change(&self, stream: &StreamName, setting: &str) -> Result<bool, ServerProblem> {
-        let (path, body) = (format!("/v3/config/paths/patch/{stream}"), settings(setting));
-        self.act(async |client: &mut Client| Ok(matches!(client.patch_json(&path, body).await?, Answer::Body(_)))).await
+        Ok(self.ask(Method::PATCH, format!("/v3/config/paths/patch/{stream}"), &settings(setting)).await?.is_some())
     }
 }
 
@@ -164,7 +153,7 @@ mod tests {
         wait_for("its path as before", async || configuration(&cam1).await == before).await;
 
         assert!(mediamtx.change(&cam1, &format!("{CHANGED}now")).await.expect("answered"));
-        mediamtx.add(&cam2).await.expect("answered");
+        mediamtx.put_path("add", &cam2, &super::settings(ADDED)).await.expect("answered");
         wait_for("both to be listed", async || configuration(&cam2).await.is_some()).await;
         mediamtx.put_paths_right().await.expect("answered");
         wait_for("both as before", async || {

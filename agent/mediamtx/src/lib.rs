@@ -6,10 +6,10 @@
 //!
 //! Reference: <https://mediamtx.org/docs/references/control-api>; shapes of v1.20.1 stand in `tests/`.
 
+mod acting;
 pub mod camera;
 pub mod checks;
 mod client;
-mod clients;
 mod closing;
 pub mod file;
 #[doc(hidden)]
@@ -32,13 +32,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use hyper::Method;
 use mtxfleet_node::server::sample::{FileWord, OwnFile, PathSample, Protocol, ServerProblem, ServerSample};
 use mtxfleet_platform::clock::Clock;
 use tokio::sync::{Mutex, watch};
 use url::Url;
 
+pub use acting::ConnectedClient;
 pub use client::SettingsError;
-pub use clients::ConnectedClient;
 pub use looking::look_at_server;
 pub use mtxfleet_platform::rfc3339;
 pub use mtxfleet_settings::Credentials;
@@ -50,7 +51,6 @@ pub use warmer::{WarmStatus, Warmer, WarmerSettings};
 
 use self::client::Client;
 use self::listing::PROTOCOLS;
-use self::openness::Openness;
 use self::paths_by_file::Marks;
 use mtxfleet_wire::Mono;
 
@@ -201,11 +201,7 @@ impl MediaMtx {
             return Err(ServerProblem::Odd(format!("{session:?} is no session id")));
         }
         let path = format!("/v3/{}/kick/{session}", listing::list(protocol));
-        let act = async { self.acting.lock().await.post(&path).await.map(|_gone_now_or_before| ()) };
-        match tokio::time::timeout(self.timeout, act).await {
-            Ok(done) => done,
-            Err(_) => Err(self.too_late()),
-        }
+        self.ask(Method::POST, path, "").await.map(drop)
     }
 
     /// The exchange that ran out of time was dropped with its connection.
@@ -256,16 +252,13 @@ impl Looking {
 
     async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
         // What it does not say is no illness.
-        let Openness { open, lacks_fleet, tls_only_at, rtsps, players_by_tls } =
-            openness::read(&mut self.client).await.unwrap_or_default();
-        let (file, marks) = match listing::own_file(&mut self.client).await {
-            Err(ServerProblem::Odd(_)) => Default::default(),
+        let mut file = openness::read(&mut self.client).await.unwrap_or_default();
+        let marks = match listing::own_file(&mut self.client, &mut file).await {
+            Err(ServerProblem::Odd(_)) => Marks::new(),
             read => read?,
         };
         // London has UTC in winter: a server that was started then is known by a camera that came in summer, also when that has gone.
-        let was_local = self.own_file.has_local_time;
-        let has_local_time = was_local || file.has_local_time || paths.iter().any(|path| path.has_local_time);
-        let file = OwnFile { open, lacks_fleet, tls_only_at, rtsps, players_by_tls, has_local_time, ..file };
+        file.has_local_time |= self.own_file.has_local_time || paths.iter().any(|path| path.has_local_time);
         // Whoever shares it need not compare.
         if *self.own_file != file {
             self.own_file = Arc::new(file);

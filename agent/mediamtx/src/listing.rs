@@ -5,10 +5,11 @@ use std::collections::{BTreeSet, HashSet};
 
 use mtxfleet_node::server::sample::{OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState, Takes};
 use serde::Deserialize;
-use serde::de::{Deserializer, IgnoredAny, SeqAccess, Visitor};
+use serde::de::IgnoredAny;
+use serde_json::error::Category;
 
-use super::client::{Answer, Client, excerpt};
-use super::clients::ConnectedClient;
+use super::acting::ConnectedClient;
+use super::client::{Client, excerpt};
 use super::closing::is_added;
 use super::paths_by_file::Marks;
 use super::rfc3339;
@@ -67,26 +68,20 @@ pub(super) async fn clients(
     client: &mut Client,
     protocol: Protocol,
 ) -> Result<Option<Vec<ConnectedClient>>, ServerProblem> {
-    let parse = |body: &[u8]| {
-        let page: RawPage<RawClient> = from_json(body)?;
-        page.map(|RawClient { state, path, user, remote_addr }| {
-            let path = if state.as_deref() == Some("idle") { String::new() } else { path };
-            let publishes = state.as_deref() == Some("publish");
-            Ok(ConnectedClient { protocol, publishes, path, user, remote: remote_addr })
-        })
+    let client_of = |RawClient { state, path, user, remote_addr }| {
+        let stream = if state.as_deref() == Some("idle") { String::new() } else { path };
+        let publishes = state.as_deref() == Some("publish");
+        Ok(ConnectedClient { stream, publishes, protocol: protocol.to_string(), address: remote_addr, user })
     };
-    read_whole(client, list(protocol), parse, |client| &client.remote).await
+    read_whole(client, list(protocol), |body| parse(body, client_of), |client| &client.address).await
 }
 
 /// How many sessions there are; of one page with one of them on it. `None`: this protocol is off.
 pub(super) async fn count(client: &mut Client, protocol: Protocol) -> Result<Option<usize>, ServerProblem> {
-    match client.get(&format!("/v3/{}/list?itemsPerPage=1&page=0", list(protocol))).await? {
-        Answer::NotFound => Ok(None),
-        Answer::Body(body) => match serde_json::from_slice::<RawCount>(body) {
-            Ok(page) => Ok(Some(page.item_count)),
-            Err(error) => Err(ServerProblem::Odd(format!("no number of {}: {error}", list(protocol)))),
-        },
-    }
+    let list = list(protocol);
+    let Some(body) = client.get(&format!("/v3/{list}/list?itemsPerPage=1&page=0")).await? else { return Ok(None) };
+    let page = serde_json::from_slice::<Page<Option<IgnoredAny>>>(body);
+    Ok(Some(page.map_err(|error| ServerProblem::Odd(format!("no number of {list}: {error}")))?.item_count))
 }
 
 /// Of one path, as its API gives them.
@@ -94,12 +89,9 @@ pub(super) type PathSettings = serde_json::Map<String, serde_json::Value>;
 
 /// Every path of the configuration, with all of its settings.
 pub(super) async fn settings(client: &mut Client) -> Result<Vec<(String, PathSettings)>, ServerProblem> {
-    Ok(read_whole(client, "config/paths", parse_settings, |(name, _)| name).await?.unwrap_or_default())
-}
-
-/// Every path of the configuration, with its `recordDeleteAfter`.
-pub(super) async fn kept_for(client: &mut Client) -> Result<Vec<(String, String)>, ServerProblem> {
-    Ok(read_whole(client, "config/paths", parse_kept, |(name, _)| name).await?.unwrap_or_default())
+    let named =
+        |path: PathSettings| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path));
+    Ok(read_whole(client, "config/paths", |body| parse(body, named), |(name, _)| name).await?.unwrap_or_default())
 }
 
 /// Each with its [`super::MARK_KEY`], but for those that are there for a moment only.
@@ -107,30 +99,27 @@ pub(super) fn marks(paths: Vec<Configured>) -> Marks {
     paths.into_iter().filter(|path| !is_added(&path.range_start)).map(|path| (path.name, path.mark)).collect()
 }
 
-/// Every path of the configuration.
-pub(super) async fn configured(client: &mut Client) -> Result<Vec<Configured>, ServerProblem> {
-    let paths = read_whole(client, "config/paths", parse_configured, |path| &path.name).await?;
-    paths.ok_or_else(|| ServerProblem::Odd("404 for /v3/config/paths/list; tried with MediaMTX 1.20".to_owned()))
+/// Every path of the configuration. `None`: there is no such list.
+pub(super) async fn configured(client: &mut Client) -> Result<Option<Vec<Configured>>, ServerProblem> {
+    read_whole(client, "config/paths", parse_configured, |path| &path.name).await
 }
 
-/// What the fleet has to know of the operator's own configuration, and the paths in it.
-pub(super) async fn own_file(client: &mut Client) -> Result<(OwnFile, Marks), ServerProblem> {
+/// Notes in `file` what the fleet has to know of the operator's own configuration, and gives the paths in it.
+pub(super) async fn own_file(client: &mut Client, file: &mut OwnFile) -> Result<Marks, ServerProblem> {
     let RawInfo { version, started } = match client.get("/v3/info").await? {
-        Answer::Body(body) => serde_json::from_slice(body).unwrap_or_default(),
+        Some(body) => serde_json::from_slice(body).unwrap_or_default(),
         // It came with v1.15.2.
-        Answer::NotFound => RawInfo { version: "v1.15.1 or older".to_owned(), ..RawInfo::default() },
+        None => RawInfo { version: "v1.15.1 or older".to_owned(), ..RawInfo::default() },
     };
-    let paths = read_whole(client, "config/paths", parse_configured, |path| &path.name).await?.unwrap_or_default();
+    let paths = configured(client).await?.unwrap_or_default();
+    (file.version, file.has_local_time) = (version, is_local(&started));
     // Cameras of the inventory are pulled all the time.
-    let on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
-    let has_passwords_in_paths = paths.iter().any(Configured::has_passwords);
-    let has_local_time = is_local(&started);
-    let (takes, recorded) = (takes(&paths), recorded(&paths));
+    file.on_demand = paths.iter().filter(|path| path.is_on_demand()).map(|path| path.name.clone()).collect();
+    file.has_passwords_in_paths = paths.iter().any(Configured::has_passwords);
+    (file.takes, file.recorded) = (takes(&paths), recorded(&paths));
     let asks = paths.iter().find(|path| is_of_any_name(&path.name) && !path.source_fingerprint.is_empty());
-    let own =
-        OwnFile { trusts: asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default(), ..OwnFile::default() };
-    let file = OwnFile { version, on_demand, has_passwords_in_paths, takes, recorded, has_local_time, ..own };
-    Ok((file, marks(paths)))
+    file.trusts = asks.map(|path| path.source_fingerprint.clone()).unwrap_or_default();
+    Ok(marks(paths))
 }
 
 fn recorded(paths: &[Configured]) -> Option<BTreeSet<String>> {
@@ -160,17 +149,20 @@ fn port(source: &str) -> Option<u16> {
     host.rsplit_once(':')?.1.parse().ok()
 }
 
-#[derive(Debug)]
-struct Page<T> {
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Page<Items> {
     item_count: usize,
     page_count: usize,
-    items: Vec<T>,
+    items: Items,
 }
+
+type Parsed<T> = serde_json::Result<Page<Vec<T>>>;
 
 async fn read_whole<T>(
     client: &mut Client,
     list: &str,
-    parse: impl Fn(&[u8]) -> serde_json::Result<Page<T>>,
+    parse: impl Fn(&[u8]) -> Parsed<T>,
     id: impl Fn(&T) -> &String,
 ) -> Result<Option<Vec<T>>, ServerProblem> {
     'again: for _ in 0..TRIES {
@@ -198,45 +190,17 @@ async fn read_page<T>(
     client: &mut Client,
     list: &str,
     number: usize,
-    parse: impl Fn(&[u8]) -> serde_json::Result<Page<T>>,
-) -> Result<Option<Page<T>>, ServerProblem> {
-    let body = match client.get(&format!("/v3/{list}/list?itemsPerPage={ITEMS_PER_PAGE}&page={number}")).await? {
-        Answer::NotFound => return Ok(None),
-        Answer::Body(body) => body,
-    };
-    let page = parse(body).map_err(|e| {
-        use serde_json::error::Category;
+    parse: impl Fn(&[u8]) -> Parsed<T>,
+) -> Result<Option<Page<Vec<T>>>, ServerProblem> {
+    let path = format!("/v3/{list}/list?itemsPerPage={ITEMS_PER_PAGE}&page={number}");
+    let Some(body) = client.get(&path).await? else { return Ok(None) };
+    parse(body).map(Some).map_err(|e| {
         ServerProblem::Odd(match e.classify() {
             Category::Eof => format!("half a JSON for the list of {list} ({} bytes)", body.len()),
             Category::Data => format!("a list of {list} in a shape not known here ({e}); tried with MediaMTX 1.20"),
-            Category::Syntax | Category::Io => {
-                format!("no JSON for the list of {list} ({e}): {}", excerpt(body))
-            }
+            Category::Syntax | Category::Io => format!("no JSON for the list of {list} ({e}): {}", excerpt(body)),
         })
-    })?;
-    Ok(Some(page))
-}
-
-/// `items` may be `null` when there are none, as Go writes an empty slice.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct RawPage<T> {
-    item_count: usize,
-    page_count: usize,
-    items: Option<Vec<T>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct RawCount {
-    item_count: usize,
-}
-
-impl<T> RawPage<T> {
-    fn map<U>(self, item: impl FnMut(T) -> serde_json::Result<U>) -> serde_json::Result<Page<U>> {
-        let items = self.items.unwrap_or_default().into_iter().map(item).collect::<Result<_, _>>()?;
-        Ok(Page { item_count: self.item_count, page_count: self.page_count, items })
-    }
+    })
 }
 
 /// Fields as of v1.20.1; `ready`, `readyTime`, `bytesReceived` and `bytesSent` are their names before.
@@ -255,7 +219,8 @@ struct RawPath<'a> {
     #[serde(borrow)]
     online_time: Option<Cow<'a, str>>,
     source: Option<RawSource>,
-    readers: Option<Count>,
+    /// Only counted, which takes no memory.
+    readers: Option<Vec<IgnoredAny>>,
     inbound_bytes: Option<u64>,
     outbound_bytes: Option<u64>,
     bytes_received: Option<u64>,
@@ -306,14 +271,6 @@ struct RawSession<'a> {
     frames_discarded: Option<u64>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct RawKept {
-    name: String,
-    #[serde(default)]
-    record_delete_after: String,
-}
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RawInfo {
@@ -343,6 +300,8 @@ pub(super) struct Configured {
     record_path: String,
     #[serde(default)]
     record_format: String,
+    #[serde(default)]
+    pub(super) record_delete_after: String,
     publish_user: Option<IgnoredAny>,
     publish_pass: Option<IgnoredAny>,
     #[serde(rename = "publishIPs")]
@@ -370,55 +329,40 @@ pub(super) fn is_of_any_name(path: &str) -> bool {
     path.starts_with('~') || matches!(path, "all" | "all_others")
 }
 
-/// The text is checked as a whole, which takes less time than string by string.
-fn from_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
-    serde_json::from_str(std::str::from_utf8(body).map_err(serde::de::Error::custom)?)
+/// A page, with what `item` makes of each of its items.
+fn parse<'a, R: Deserialize<'a>, T>(body: &'a [u8], item: impl FnMut(R) -> serde_json::Result<T>) -> Parsed<T> {
+    // The text is checked as a whole, which takes less time than string by string.
+    let text = std::str::from_utf8(body).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+    // `items` may be `null` when there are none, as Go writes an empty slice.
+    let Page::<Option<Vec<R>>> { item_count, page_count, items } = serde_json::from_str(text)?;
+    let items = items.unwrap_or_default().into_iter().map(item).collect::<Result<_, _>>()?;
+    Ok(Page { item_count, page_count, items })
 }
 
-fn parse_configured(body: &[u8]) -> serde_json::Result<Page<Configured>> {
-    let page: RawPage<Configured> = from_json(body)?;
-    page.map(Ok)
+fn parse_configured(body: &[u8]) -> Parsed<Configured> {
+    parse(body, Ok)
 }
 
-fn parse_settings(body: &[u8]) -> serde_json::Result<Page<(String, PathSettings)>> {
-    let page: RawPage<PathSettings> = from_json(body)?;
-    page.map(|path| Ok((path.get("name").and_then(|name| name.as_str()).unwrap_or_default().to_owned(), path)))
-}
-
-fn parse_kept(body: &[u8]) -> serde_json::Result<Page<(String, String)>> {
-    let page: RawPage<RawKept> = from_json(body)?;
-    page.map(|path| Ok((path.name, path.record_delete_after)))
-}
-
-fn parse_paths(body: &[u8]) -> serde_json::Result<Page<PathSample>> {
-    let page: RawPage<RawPath<'_>> = from_json(body)?;
-    page.map(|path| {
-        let available = path.available.or(path.ready);
+fn parse_paths(body: &[u8]) -> Parsed<PathSample> {
+    parse(body, |path: RawPath<'_>| {
         let time = path.available_time.or(path.ready_time).unwrap_or_default();
         let since = rfc3339::parse(&time);
         let online_since = path.online_time.and_then(|time| rfc3339::parse(&time));
         Ok(PathSample {
-            available: available.ok_or_else(|| missing("available", "ready"))? && path.online != Some(false),
+            available: said(path.available.or(path.ready), "available", "ready")? && path.online != Some(false),
             available_since: since.max(online_since),
             has_local_time: is_local(&time),
             source: path.source.map(|source| source.kind).unwrap_or_default(),
-            inbound_bytes: path
-                .inbound_bytes
-                .or(path.bytes_received)
-                .ok_or_else(|| missing("inboundBytes", "bytesReceived"))?,
-            outbound_bytes: path
-                .outbound_bytes
-                .or(path.bytes_sent)
-                .ok_or_else(|| missing("outboundBytes", "bytesSent"))?,
-            readers: path.readers.unwrap_or_default().0,
+            inbound_bytes: said(path.inbound_bytes.or(path.bytes_received), "inboundBytes", "bytesReceived")?,
+            outbound_bytes: said(path.outbound_bytes.or(path.bytes_sent), "outboundBytes", "bytesSent")?,
+            readers: path.readers.map_or(0, |readers| readers.len() as u32),
             name: path.name,
         })
     })
 }
 
-fn parse_sessions(protocol: Protocol, body: &[u8]) -> serde_json::Result<Page<SessionSample>> {
-    let page: RawPage<RawSession<'_>> = from_json(body)?;
-    page.map(|session| {
+fn parse_sessions(protocol: Protocol, body: &[u8]) -> Parsed<SessionSample> {
+    parse(body, |session: RawSession<'_>| {
         let state = match session.state.as_deref() {
             Some("read") => SessionState::Read,
             Some("publish") => SessionState::Publish,
@@ -433,43 +377,15 @@ fn parse_sessions(protocol: Protocol, body: &[u8]) -> serde_json::Result<Page<Se
             query: session.query,
             remote: session.remote_addr,
             inbound_bytes: session.inbound_bytes.or(session.bytes_received).unwrap_or_default(),
-            outbound_bytes: session
-                .outbound_bytes
-                .or(session.bytes_sent)
-                .ok_or_else(|| missing("outboundBytes", "bytesSent"))?,
+            outbound_bytes: said(session.outbound_bytes.or(session.bytes_sent), "outboundBytes", "bytesSent")?,
             discarded_packets: session.packets_discarded.or(session.frames_discarded).unwrap_or_default(),
         })
     })
 }
 
-fn missing(name: &str, name_before: &str) -> serde_json::Error {
-    serde::de::Error::custom(format!("neither `{name}` nor `{name_before}`"))
-}
-
-/// Length of an array whose items are of no interest; `null` is 0.
-#[derive(Clone, Copy, Default)]
-struct Count(u32);
-
-impl<'de> Deserialize<'de> for Count {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Counting;
-        impl<'de> Visitor<'de> for Counting {
-            type Value = Count;
-
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("an array")
-            }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Count, A::Error> {
-                let mut count = 0_u32;
-                while items.next_element::<IgnoredAny>()?.is_some() {
-                    count = count.saturating_add(1);
-                }
-                Ok(Count(count))
-            }
-        }
-        deserializer.deserialize_seq(Counting)
-    }
+/// A figure that must be there, by one of its names.
+fn said<T>(figure: Option<T>, name: &str, name_before: &str) -> serde_json::Result<T> {
+    figure.ok_or_else(|| serde::de::Error::custom(format!("neither `{name}` nor `{name_before}`")))
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! How open the server is, to whom and through what: what it says of itself, whoever wrote its file.
 
-use mtxfleet_node::server::sample::{Open, ServerProblem};
+use mtxfleet_node::server::sample::{Open, OwnFile};
 use mtxfleet_settings::FLEET_USER;
 use mtxfleet_wire::{Rtsps, pem_of};
 use serde::Deserialize;
 
-use super::client::{Answer, Client};
+use super::client::Client;
 use super::settings::FLEET_PEM;
 
 /// The keys that matter, as of v1.20.1.
@@ -35,9 +35,7 @@ struct Global {
 #[derive(Debug, Deserialize)]
 struct User {
     user: String,
-    #[serde(default)]
     ips: Option<Vec<String>>,
-    #[serde(default)]
     permissions: Option<Vec<Permission>>,
 }
 
@@ -46,29 +44,17 @@ struct Permission {
     action: String,
 }
 
-/// What is not known is `None`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Openness {
-    pub(super) open: Option<Open>,
-    /// It lists its users, and the fleet's own is none of them.
-    pub(super) lacks_fleet: bool,
-    /// Its port for RTSP through TLS, where it serves no other.
-    pub(super) tls_only_at: Option<u16>,
-    pub(super) rtsps: Option<Rtsps>,
-    pub(super) players_by_tls: bool,
-}
-
-pub(super) async fn read(client: &mut Client) -> Result<Openness, ServerProblem> {
-    let Answer::Body(body) = client.get("/v3/config/global/get").await? else { return Ok(Openness::default()) };
-    let Ok(global) = serde_json::from_slice::<Global>(body) else { return Ok(Openness::default()) };
-    let open = Open { publish: global.lets_anybody("publish"), watch: global.lets_anybody("read") };
+/// As far as the global settings say it; `None`: they cannot be read.
+pub(super) async fn read(client: &mut Client) -> Option<OwnFile> {
+    let global: Global = serde_json::from_slice(client.get("/v3/config/global/get").await.ok()??).ok()?;
     let for_players = [&global.hls_server_cert, &global.webrtc_server_cert, &global.rtmp_server_cert];
-    Ok(Openness {
-        open: Some(open),
+    Some(OwnFile {
+        open: Some(Open { publish: global.lets_anybody("publish"), watch: global.lets_anybody("read") }),
         lacks_fleet: global.lacks_fleet(),
         tls_only_at: global.tls_only_at(),
         rtsps: global.rtsps().await,
         players_by_tls: for_players.iter().any(|file| file.rsplit('/').next() == Some(FLEET_PEM)),
+        ..OwnFile::default()
     })
 }
 

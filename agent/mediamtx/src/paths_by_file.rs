@@ -71,18 +71,14 @@ impl PathsByFile {
             }
             let done = self.write(mediamtx, orders, &text).await;
             self.in_vain = done.is_err().then_some(text);
-            done.map(Some)
+            done.inspect(|_| tracing::info!(changes, "paths of pulled cameras were changed by MediaMTX's file"))
+                .map(Some)
         };
-        match done.await {
-            Ok(present) => {
-                present.inspect(|_| tracing::info!(changes, "paths of pulled cameras were changed by MediaMTX's file"))
-            }
-            Err(error) => {
-                let why = format!("{error:#}");
-                tracing::warn!(changes, why, "the paths of pulled cameras are changed one by one, which takes long");
-                None
-            }
-        }
+        done.await.unwrap_or_else(|error: anyhow::Error| {
+            let why = format!("{error:#}");
+            tracing::warn!(changes, why, "the paths of pulled cameras are changed one by one, which takes long");
+            None
+        })
     }
 
     /// The file as it is, with these cameras in the place of those in it.
@@ -192,13 +188,11 @@ fn changes(orders: &PullOrders, present: &Marks) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use mtxfleet_node::inventory::Inventory;
     use mtxfleet_settings::ClusterKey;
     use mtxfleet_testing::real_server::{RealServer, wait_for};
 
     use super::super::MediaMtxSettings;
-    use super::super::client::Client;
     use super::*;
 
     #[tokio::test]
@@ -218,9 +212,7 @@ mod tests {
         let wrong = pull.remove(0);
         // It came alone, and is not in the file.
         let (name, settings) = camera_path(&wrong);
-        let (add, body) = (format!("/v3/config/paths/add/{name}"), Bytes::from(settings.clone()));
-        let added = mediamtx.act(async |client: &mut Client| client.post_json(&add, body).await.map(|_| ())).await;
-        added.expect("answered");
+        mediamtx.put_path("add", &wrong.name, &settings).await.expect("answered");
         wait_for("it to be listed", async || mediamtx.marks().await.is_ok_and(|paths| paths.contains_key(&name))).await;
 
         let present = mediamtx.marks().await.expect("answered");

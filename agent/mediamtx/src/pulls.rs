@@ -14,14 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use bytes::Bytes;
 use mtxfleet_node::effect::PullOrders;
 use mtxfleet_node::event::{Event, PullsReport};
 use mtxfleet_node::inventory::Camera;
 use mtxfleet_wire::StreamName;
 use tokio::sync::{mpsc, watch};
 
-use super::client::{Answer, Client};
 use super::paths_by_file::{Marks, PathsByFile};
 use super::{MediaMtx, ServerProblem, listing, paths_by_file};
 use crate::camera;
@@ -165,7 +163,7 @@ fn compare_again(report: &PullsReport) -> Option<Duration> {
 
 impl MediaMtx {
     pub(super) async fn marks(&self) -> Result<Marks, ServerProblem> {
-        let marks = listing::marks(self.act(async |client: &mut Client| listing::configured(client).await).await?);
+        let marks = listing::marks(self.configured().await?);
         // No news to whoever compares.
         self.marks.send_if_modified(|known| {
             known.clone_from(&marks);
@@ -217,8 +215,7 @@ impl MediaMtx {
             if is_old() {
                 return Ok(None);
             }
-            let path = format!("/v3/config/paths/delete/{name}");
-            self.act(async |client: &mut Client| client.delete(&path).await.map(|_gone_now_or_before| ())).await?;
+            self.delete_path(name).await?;
             tracing::info!(stream = %name, "a camera is not pulled here any more");
             report.ours.remove(name);
         }
@@ -235,16 +232,15 @@ impl MediaMtx {
             if is_old() {
                 return Ok(None);
             }
-            match self.put(verb, camera).await {
-                Ok(()) => {
+            match self.put_path(verb, &camera.name, &camera_path(camera).1).await.map_err(without_urls) {
+                Ok(true) => {
                     tracing::info!(stream = %camera.name, "a camera is pulled here");
                     report.ours.insert(camera.name.clone());
                     report.hashes.insert(camera.name.clone(), (camera.hash.clone(), camera.rest.clone()));
                 }
-                Err(ServerProblem::Away(why)) => return Err(ServerProblem::Away(why)),
-                Err(ServerProblem::Odd(why)) => {
-                    report.refused.insert(camera.name.clone(), why);
-                }
+                Ok(false) => _ = report.refused.insert(camera.name.clone(), "404: the path went meanwhile".to_owned()),
+                Err(ServerProblem::Odd(why)) => _ = report.refused.insert(camera.name.clone(), why),
+                Err(away) => return Err(away),
             }
         }
         if !report.ours.iter().eq(ours.keys()) {
@@ -264,16 +260,6 @@ impl MediaMtx {
         };
         // It may be started again meanwhile, with other paths.
         tokio::time::timeout(LISTED_WITHIN, listed).await.unwrap_or(Ok(()))
-    }
-
-    async fn put(&self, verb: &str, camera: &Camera) -> Result<(), ServerProblem> {
-        let path = format!("/v3/config/paths/{verb}/{}", camera.name);
-        let body = Bytes::from(camera_path(camera).1);
-        let done = self.act(async |client: &mut Client| match client.post_json(&path, body).await? {
-            Answer::Body(_) => Ok(()),
-            Answer::NotFound => Err(ServerProblem::Odd("404: the path went meanwhile".to_owned())),
-        });
-        done.await.map_err(without_urls)
     }
 }
 
@@ -349,8 +335,7 @@ mod tests {
         server.start_again(&old_file()).await;
         tokio::time::timeout(soon, comes_and_goes()).await.expect("it is not pulled for long");
         let old = serde_json::json!({"source": "rtsp://127.0.0.1:1/a", MARK_KEY: format!("{MARK}abc")}).to_string();
-        let add = async |client: &mut Client| client.post_json("/v3/config/paths/add/old", old.into()).await.map(drop);
-        other.act(add).await.expect("it is added");
+        other.put_path("add", &StreamName::new("old").expect("valid"), &old).await.expect("it is added");
         tokio::time::timeout(soon, comes_and_goes()).await.expect("nor without a start");
         assert!(other.marks().await.expect("it answers").contains_key("own"));
     }

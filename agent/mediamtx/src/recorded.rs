@@ -7,6 +7,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
+use hyper::Method;
 use mtxfleet_ai_client::segment::{Head, LONGEST_HEAD};
 use mtxfleet_wire::StreamName;
 
@@ -56,8 +57,8 @@ impl MediaMtx {
     /// # Errors
     /// As [`MediaMtx::sample`].
     pub async fn deletable(&self) -> Result<Deletable, ServerProblem> {
-        let kept = self.act(async |client: &mut Client| listing::kept_for(client).await).await?;
-        Ok(Deletable(kept.into_iter().map(|(name, kept_for)| (name, kept_for == SAID)).collect()))
+        let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?.unwrap_or_default();
+        Ok(Deletable(paths.into_iter().map(|path| (path.name, path.record_delete_after == SAID)).collect()))
     }
 
     /// `file`: its name, as rendered configurations have MediaMTX name them.
@@ -67,7 +68,7 @@ impl MediaMtx {
     pub async fn delete_recorded(&self, stream: &StreamName, file: &str) -> Result<(), ServerProblem> {
         let start = start_of(file).ok_or_else(|| ServerProblem::Odd(format!("{file} is no name of a recording")))?;
         let path = format!("/v3/recordings/deletesegment?path={stream}&start={start}");
-        self.act(async |client: &mut Client| client.delete(&path).await.map(|_| ())).await
+        self.ask(Method::DELETE, path, "").await.map(drop)
     }
 }
 

@@ -8,13 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::watch;
 
 use mtxfleet_state::state_file::StateFile;
 use mtxfleet_wire::StreamName;
 
-use super::client::{Answer, Client};
 use super::{MediaMtx, ServerProblem, listing};
 
 /// What failed is tried again after this long.
@@ -97,8 +95,7 @@ impl Paths {
     /// One that fails holds no other up.
     async fn bring_about(&mut self, wanted: &Wanted) -> Result<(), ServerProblem> {
         if self.checked != wanted.checks {
-            let present =
-                listing::marks(self.mediamtx.act(async |client: &mut Client| listing::configured(client).await).await?);
+            let present = listing::marks(self.mediamtx.configured().await?);
             self.done.retain(|stream| !present.contains_key(stream.as_str()));
             self.checked = wanted.checks;
         }
@@ -106,24 +103,12 @@ impl Paths {
         let back: Vec<StreamName> =
             self.gone.keys().filter(|stream| !wanted.streams.contains(*stream)).cloned().collect();
         for stream in back {
-            let configuration = self.gone.get(&stream).cloned().unwrap_or_default();
-            match self.mediamtx.put_back(&stream, configuration.into()).await {
-                Ok(()) => {
-                    self.gone.remove(&stream);
-                    self.save(&stream).await;
-                    tracing::info!(%stream, "a camera is pulled here again");
-                }
-                Err(error) => problem = Err(error),
-            }
+            problem = self.put_back(&stream).await.and(problem);
         }
         self.done.retain(|stream| wanted.streams.contains(stream));
         for stream in &wanted.streams {
-            if self.done.contains(stream) {
-                continue;
-            }
-            match self.remove(stream).await {
-                Ok(()) => _ = self.done.insert(stream.clone()),
-                Err(error) => problem = Err(error),
+            if !self.done.contains(stream) {
+                problem = self.remove(stream).await.and(problem);
             }
         }
         problem
@@ -135,9 +120,23 @@ impl Paths {
             self.gone.insert(stream.clone(), configuration);
             self.save(stream).await;
         }
-        let path = format!("/v3/config/paths/delete/{stream}");
-        let delete = async |client: &mut Client| client.delete(&path).await.map(|_gone_now_or_before| ());
-        self.mediamtx.act(delete).await
+        self.mediamtx.delete_path(stream).await?;
+        self.done.insert(stream.clone());
+        Ok(())
+    }
+
+    async fn put_back(&mut self, stream: &StreamName) -> Result<(), ServerProblem> {
+        // Not looked for before: MediaMTX may still show a path that it was just told to delete.
+        match self.mediamtx.put_path("add", stream, &self.gone[stream]).await {
+            Ok(_) => {}
+            // Somebody else may have put it there meanwhile.
+            Err(ServerProblem::Odd(_)) if self.mediamtx.configuration(stream).await?.is_some() => {}
+            Err(problem) => return Err(problem),
+        }
+        self.gone.remove(stream);
+        self.save(stream).await;
+        tracing::info!(%stream, "a camera is pulled here again");
+        Ok(())
     }
 
     async fn save(&self, stream: &StreamName) {
@@ -148,44 +147,6 @@ impl Paths {
                 "what the path was configured with is not on disk; free space in node.state_dir, or restart MediaMTX \
                  after the drain to have its own paths back"
             );
-        }
-    }
-}
-
-impl MediaMtx {
-    /// What a path is configured with; `None` for one that is not there.
-    pub(super) async fn configuration(&self, stream: &StreamName) -> Result<Option<String>, ServerProblem> {
-        self.act(async |client: &mut Client| {
-            Ok(match client.get(&format!("/v3/config/paths/get/{stream}")).await? {
-                Answer::Body(json) => Some(String::from_utf8_lossy(json).into_owned()),
-                Answer::NotFound => None,
-            })
-        })
-        .await
-    }
-
-    async fn put_back(&self, stream: &StreamName, configuration: Bytes) -> Result<(), ServerProblem> {
-        self.act(async |client: &mut Client| {
-            // Not looked for before: MediaMTX may still show a path that it was just told to delete.
-            let added = client.post_json(&format!("/v3/config/paths/add/{stream}"), configuration).await.map(|_| ());
-            let Err(ServerProblem::Odd(why)) = added else { return added };
-            // Somebody else may have put it there meanwhile.
-            match client.get(&format!("/v3/config/paths/get/{stream}")).await? {
-                Answer::Body(_) => Ok(()),
-                Answer::NotFound => Err(ServerProblem::Odd(why)),
-            }
-        })
-        .await
-    }
-
-    pub(super) async fn act<T>(
-        &self,
-        act: impl AsyncFnOnce(&mut Client) -> Result<T, ServerProblem>,
-    ) -> Result<T, ServerProblem> {
-        let acting = async { act(&mut *self.acting.lock().await).await };
-        match tokio::time::timeout(self.timeout, acting).await {
-            Ok(done) => done,
-            Err(_) => Err(self.too_late()),
         }
     }
 }

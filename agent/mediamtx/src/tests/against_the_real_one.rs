@@ -1,4 +1,3 @@
-use bytes::Bytes;
 use mtxfleet_node::inventory::Inventory;
 use mtxfleet_settings::ClusterKey;
 use mtxfleet_state::state_dir::{StateDir, Writer};
@@ -6,7 +5,6 @@ use mtxfleet_state::state_file::StateFile;
 use mtxfleet_testing::real_server::SOON;
 use mtxfleet_wire::StreamName;
 
-use super::super::client::{Answer, Client};
 use super::*;
 
 const ANY_PATH: &str = "paths:\n  all_others:\n";
@@ -206,7 +204,7 @@ async fn a_file_of_the_operators_own_is_read_for_what_does_not_go_with_a_fleet()
 
 /// Figures of one sample at 200 paths, each read once; run by hand in release mode.
 #[tokio::test]
-#[ignore = "a measurement: cargo test --release -p mtxfleet --lib cost_of_a_sample -- --ignored --nocapture"]
+#[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_a_sample -- --ignored --nocapture"]
 async fn cost_of_a_sample() {
     let path = |n| {
         format!(
@@ -268,26 +266,19 @@ async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() 
         let gone = file.load().unwrap().unwrap_or_default();
         RemovedPaths::start(Arc::clone(&mediamtx), file, gone)
     };
+    let cam1 = StreamName::new("cam1").unwrap();
     let configured = async || {
-        let found = mediamtx.act(async |client: &mut Client| {
-            Ok(match client.get("/v3/config/paths/get/cam1").await? {
-                Answer::Body(json) => serde_json::from_slice::<serde_json::Value>(json).ok(),
-                Answer::NotFound => None,
-            })
-        });
-        found.await.unwrap()
+        let found = mediamtx.configuration(&cam1).await.unwrap();
+        found.and_then(|json| serde_json::from_str::<serde_json::Value>(&json).ok())
     };
     let before = configured().await.expect("of the file");
-    let cam1 = StreamName::new("cam1").unwrap();
 
     let first = start();
     first.set(vec![cam1.clone()]);
     wait_for("cam1 has gone", async || configured().await.is_none()).await;
 
     // What a restart of MediaMTX does.
-    let body = Bytes::from(before.to_string());
-    let again = async |client: &mut Client| client.post_json("/v3/config/paths/add/cam1", body).await.map(|_| ());
-    mediamtx.act(again).await.unwrap();
+    mediamtx.put_path("add", &cam1, &before.to_string()).await.unwrap();
     // MediaMTX shows it a moment later. Else `first` would still be at work, and write its file, when `second` is.
     wait_for("cam1 is there again", async || configured().await.is_some()).await;
     first.check();
@@ -295,7 +286,7 @@ async fn a_path_that_was_let_go_of_is_put_back_by_an_agent_that_was_restarted() 
 
     drop(first);
     let second = start();
-    second.set(vec![cam1]);
+    second.set(vec![cam1.clone()]);
     second.set(Vec::new());
     wait_for("cam1 is back", async || configured().await.is_some()).await;
     assert_eq!(configured().await.unwrap(), before);
@@ -342,8 +333,7 @@ async fn mediamtx_tells_a_camera_user_and_password_as_they_stand_in_the_inventor
         );
         let inventory = Inventory::parse(&inventory, "cameras.toml", &ClusterKey::new([7; 32])).unwrap();
         let (name, path) = camera_path(inventory.cameras.values().next().unwrap());
-        let (replace, path) = (format!("/v3/config/paths/replace/{name}"), Bytes::from(path));
-        mediamtx.act(async |client: &mut Client| client.post_json(&replace, path).await.map(|_| ())).await.unwrap();
+        mediamtx.put_path("replace", &StreamName::new(name).unwrap(), &path).await.unwrap();
         let told = tokio::time::timeout(SOON, login(camera)).await.unwrap();
         let wanted = Credentials { user: user.to_owned(), password: password.to_owned() };
         assert_eq!(told, wanted.basic(), "{user:?} {password:?}");

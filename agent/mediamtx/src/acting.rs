@@ -1,0 +1,70 @@
+//! The connection for acting, and what is asked through it by more than one. Each exchange has its own time limit.
+
+use hyper::Method;
+use mtxfleet_wire::{StrangerView, StreamName};
+
+use super::client::Client;
+use super::listing::{self, Configured, PROTOCOLS};
+use super::{MediaMtx, ServerProblem};
+
+/// One who publishes or reads, with the login that it has shown: told as one who has none would be.
+pub type ConnectedClient = StrangerView;
+
+impl MediaMtx {
+    /// Everybody who publishes or reads, members too.
+    ///
+    /// # Errors
+    /// As [`Self::sample`].
+    pub async fn clients(&self) -> Result<Vec<ConnectedClient>, ServerProblem> {
+        let list = async |client: &mut Client| {
+            let mut all = Vec::new();
+            for protocol in PROTOCOLS {
+                all.extend(listing::clients(client, protocol).await?.into_iter().flatten());
+            }
+            all.retain(|client: &ConnectedClient| !client.stream.is_empty());
+            Ok(all)
+        };
+        self.act(list).await
+    }
+
+    /// Every path of the configuration.
+    pub(super) async fn configured(&self) -> Result<Vec<Configured>, ServerProblem> {
+        let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?;
+        paths.ok_or_else(|| ServerProblem::Odd("404 for /v3/config/paths/list; tried with MediaMTX 1.20".to_owned()))
+    }
+
+    /// What a path is configured with; `None` for one that is not there.
+    pub(super) async fn configuration(&self, stream: &StreamName) -> Result<Option<String>, ServerProblem> {
+        self.ask(Method::GET, format!("/v3/config/paths/get/{stream}"), "").await
+    }
+
+    /// `verb` is `add` or `replace`, and `settings` a JSON object. False: there is no such path.
+    pub(super) async fn put_path(
+        &self,
+        verb: &str,
+        stream: &StreamName,
+        settings: &str,
+    ) -> Result<bool, ServerProblem> {
+        Ok(self.ask(Method::POST, format!("/v3/config/paths/{verb}/{stream}"), settings).await?.is_some())
+    }
+
+    /// One that is gone already is no error.
+    pub(super) async fn delete_path(&self, stream: &StreamName) -> Result<(), ServerProblem> {
+        self.ask(Method::DELETE, format!("/v3/config/paths/delete/{stream}"), "").await.map(drop)
+    }
+
+    /// The body of the answer; `None` is 404.
+    pub(super) async fn ask(&self, method: Method, path: String, body: &str) -> Result<Option<String>, ServerProblem> {
+        let (body, text) = (body.to_owned(), |answer: &[u8]| String::from_utf8_lossy(answer).into_owned());
+        self.act(async move |client: &mut Client| Ok(client.exchange(method, &path, body.into()).await?.map(text)))
+            .await
+    }
+
+    pub(super) async fn act<T>(
+        &self,
+        act: impl AsyncFnOnce(&mut Client) -> Result<T, ServerProblem>,
+    ) -> Result<T, ServerProblem> {
+        let acting = async { act(&mut *self.acting.lock().await).await };
+        tokio::time::timeout(self.timeout, acting).await.unwrap_or_else(|_| Err(self.too_late()))
+    }
+}
