@@ -21,6 +21,7 @@ mod paths_by_file;
 mod pulls;
 pub mod recorded;
 mod removed_paths;
+mod rtsp;
 pub mod settings;
 mod warm_reader;
 mod warmer;
@@ -47,7 +48,7 @@ pub use paths_by_file::PathsByFile;
 pub use pulls::{MARK, MARK_KEY, Pulls, camera_path};
 pub use recorded::{Deletable, KEPT_AT_MOST};
 pub use removed_paths::{Configurations, RemovedPaths};
-pub use warmer::{WarmStatus, Warmer, WarmerSettings};
+pub use warmer::{Warmer, WarmerSettings};
 
 use self::client::Client;
 use self::listing::PROTOCOLS;

@@ -7,14 +7,17 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use mtxfleet_ai_client::Tls;
-use rtsp_types::{Message, ParseError, StatusCode, headers};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, MissedTickBehavior, timeout};
+
+use super::WarmerSettings;
+use super::rtsp::{Answer, Connection, track_url};
 
 /// MediaMTX holds a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`); the rest is for us.
 const OPENING: Duration = Duration::from_secs(12);
@@ -29,9 +32,6 @@ const SILENCE: Duration = Duration::from_secs(15);
 /// second per stream. The kernel's buffer holds 128 KiB and more: 20 Mbit/s in this time.
 const PACE: Duration = Duration::from_millis(50);
 
-/// Bound on one answer, SDP included.
-const MAX_ANSWER: usize = 64 * 1024;
-
 /// Tracks beyond this make a stream that is not opened.
 const MAX_TRACKS: usize = 16;
 
@@ -42,217 +42,120 @@ thread_local! {
     static SCRAP_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum WarmError {
-    #[error("no RTSP connection to {address}")]
-    Connect { address: String, source: io::Error },
-    #[error("the RTSP connection broke")]
-    Broken(#[from] io::Error),
-    #[error("the server closed the connection")]
-    Closed,
-    #[error("not open within {OPENING:?}")]
-    Slow,
-    #[error("no media for {SILENCE:?}")]
-    Silent,
-    #[error("{method} was answered {status}{hint}")]
-    Refused { method: &'static str, status: u16, hint: &'static str },
-    #[error("{method} was answered by something that is not RTSP as it should be: {what}")]
-    Odd { method: &'static str, what: &'static str },
-}
-
-/// What one stream needs to be opened.
-#[derive(Debug, Clone)]
-pub(super) struct Target {
-    /// `host:port`.
-    pub(super) address: String,
-    /// The port at this host where the server is reached through TLS, if it speaks nothing else.
-    pub(super) tls_only_at: Option<u16>,
-    /// `rtsp://host:port/stream?warm=NODE`.
-    pub(super) url: String,
-    /// Value of the `Authorization` header.
-    pub(super) authorization: Option<String>,
-}
-
 /// A session that plays.
-#[derive(Debug)]
 pub(super) struct WarmReader {
-    stream: TcpStream,
-    session: String,
+    rtsp: Connection<TcpStream>,
     /// URL of the whole stream.
     aggregate: String,
-    authorization: Option<String>,
-    next_cseq: u32,
+    /// The lines of these two headers, which go with each request; empty without one.
+    session: String,
+    authorization: String,
 }
 
 impl WarmReader {
-    pub(super) async fn open(target: &Target) -> Result<Self, WarmError> {
-        tokio::time::timeout(OPENING, Self::open_in_any_time(target)).await.map_err(|_| WarmError::Slow)?
+    pub(super) async fn open(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
+        let opened = timeout(OPENING, Self::open_in_any_time(settings, stream)).await;
+        opened.map_err(|_| anyhow!("not open within {OPENING:?}"))?
     }
 
-    async fn open_in_any_time(target: &Target) -> Result<Self, WarmError> {
-        let failed = |source| WarmError::Connect { address: target.address.clone(), source };
-        let stream = connect(target).await.map_err(failed)?;
-        stream.set_nodelay(true)?;
+    async fn open_in_any_time(settings: &WarmerSettings, stream: &StreamName) -> anyhow::Result<Self> {
+        let WarmerSettings { rtsp, node, credentials, .. } = settings;
+        let connection = connect(settings).await.with_context(|| format!("no RTSP connection to {rtsp}"))?;
+        connection.set_nodelay(true)?;
+        let login = credentials.as_ref().map(|login| format!("Authorization: {}\r\n", login.basic()));
         let mut reader = Self {
-            stream,
+            rtsp: Connection::new(connection),
+            aggregate: format!("rtsp://{rtsp}/{stream}?warm={node}"),
             session: String::new(),
-            aggregate: target.url.clone(),
-            authorization: target.authorization.clone(),
-            next_cseq: 1,
+            authorization: login.unwrap_or_default(),
         };
-        let description = reader.ask("DESCRIBE", &target.url, "Accept: application/sdp\r\n").await?;
-        if let Some(base) = description.content_base {
-            reader.aggregate = base;
+        let description = reader.ask("DESCRIBE", "*", "Accept: application/sdp\r\n").await?;
+        if let Some(base) = description.header("Content-Base") {
+            reader.aggregate = sendable(base)?.to_owned();
         }
-        let controls = track_controls(&description.body)?;
-        for (track, control) in controls.iter().enumerate() {
+        for (track, control) in track_controls(&description.body)?.iter().enumerate() {
             let transport = format!("Transport: RTP/AVP/TCP;unicast;interleaved={}-{}\r\n", 2 * track, 2 * track + 1);
-            let answer = reader.ask("SETUP", &track_url(&reader.aggregate, control), &transport).await?;
-            if let Some(session) = answer.session {
-                reader.session = session;
+            if let Some(session) = reader.ask("SETUP", control, &transport).await?.session() {
+                reader.session = format!("Session: {}\r\n", sendable(session)?);
             }
         }
-        if reader.session.is_empty() {
-            return Err(WarmError::Odd { method: "SETUP", what: "no session" });
-        }
-        let aggregate = reader.aggregate.clone();
-        reader.ask("PLAY", &aggregate, "Range: npt=0-\r\n").await?;
+        ensure!(!reader.session.is_empty(), "SETUP was answered without a session");
+        reader.ask("PLAY", "*", "Range: npt=0-\r\n").await?;
         Ok(reader)
     }
 
     /// Throws away what comes until told to stop, by a word or by the sender's end, or until something is wrong.
-    /// `thrown_away` is given the bytes of each turn.
-    pub(super) async fn keep_open(
-        mut self,
-        stop: &mut oneshot::Receiver<()>,
-        thrown_away: impl Fn(usize),
-    ) -> Result<(), WarmError> {
-        let broke = tokio::select! {
+    pub(super) async fn keep_open(mut self, stop: impl Future) -> anyhow::Result<()> {
+        tokio::select! {
             biased;
-            _ = &mut *stop => None,
-            broke = self.throw_away_for_ever(thrown_away) => Some(broke),
-        };
-        if let Some(broke) = broke {
-            return Err(broke);
+            _ = stop => {}
+            broke = self.throw_away_for_ever() => return broke,
         }
-        let aggregate = self.aggregate.clone();
         // Politeness only: the server ends the session with the connection.
-        let _ = tokio::time::timeout(Duration::from_secs(1), self.send("TEARDOWN", &aggregate, "")).await;
+        let _ = timeout(Duration::from_secs(1), self.send("TEARDOWN")).await;
         Ok(())
     }
 
-    async fn throw_away_for_ever(&mut self, thrown_away: impl Fn(usize)) -> WarmError {
-        let mut sign_of_life = tokio::time::interval(SIGN_OF_LIFE);
+    async fn throw_away_for_ever(&mut self) -> anyhow::Result<()> {
+        let mut sign_of_life = tokio::time::interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
         sign_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        sign_of_life.reset();
         let mut last_byte = Instant::now();
         loop {
-            let turn = tokio::select! {
-                readable = self.stream.readable() => readable.map_err(WarmError::from).and_then(|()| throw_away(&self.stream)),
-                () = tokio::time::sleep_until(last_byte + SILENCE) => Err(WarmError::Silent),
-                _ = sign_of_life.tick() => {
-                    let aggregate = self.aggregate.clone();
-                    self.send("GET_PARAMETER", &aggregate, "").await.map(|()| 0)
+            tokio::select! {
+                readable = self.rtsp.stream.readable() => {
+                    readable?;
+                    if throw_away(&self.rtsp.stream)? > 0 {
+                        last_byte = Instant::now();
+                        tokio::time::sleep(PACE).await;
+                    }
                 }
-            };
-            match turn {
-                Err(broke) => return broke,
-                Ok(0) => {}
-                Ok(bytes) => {
-                    thrown_away(bytes);
-                    last_byte = Instant::now();
-                    tokio::time::sleep(PACE).await;
-                }
+                () = tokio::time::sleep_until(last_byte + SILENCE) => bail!("no media for {SILENCE:?}"),
+                _ = sign_of_life.tick() => self.send("GET_PARAMETER").await?,
             }
         }
     }
 
-    async fn send(&mut self, method: &'static str, url: &str, more: &str) -> Result<(), WarmError> {
-        let mut request = format!("{method} {url} RTSP/1.0\r\nCSeq: {}\r\nUser-Agent: mtxfleet\r\n", self.next_cseq);
-        self.next_cseq = self.next_cseq.wrapping_add(1);
-        if !self.session.is_empty() {
-            request.push_str(&format!("Session: {}\r\n", self.session));
-        }
-        if let Some(authorization) = &self.authorization {
-            request.push_str(&format!("Authorization: {authorization}\r\n"));
-        }
-        request.push_str(more);
-        request.push_str("\r\n");
-        self.stream.write_all(request.as_bytes()).await?;
-        Ok(())
+    /// After PLAY: the answer stands among the media, and is thrown away with it.
+    async fn send(&mut self, method: &str) -> io::Result<()> {
+        self.rtsp.send(method, &self.aggregate, &format!("{}{}", self.session, self.authorization)).await
     }
 
-    /// Before PLAY only: afterwards answers stand among the media, and are thrown away with it.
-    async fn ask(&mut self, method: &'static str, url: &str, more: &str) -> Result<Reply, WarmError> {
-        self.send(method, url, more).await?;
-        let mut buffer = Vec::with_capacity(4096);
-        loop {
-            if self.stream.read_buf(&mut buffer).await? == 0 {
-                return Err(WarmError::Closed);
+    /// Of the track with this `control`; `*` is the whole stream.
+    async fn ask(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Answer> {
+        let (url, headers) =
+            (track_url(&self.aggregate, control), format!("{}{}{more}", self.session, self.authorization));
+        let answer =
+            self.rtsp.ask(method, &url, &headers).await.with_context(|| format!("{method} was not answered"))?;
+        let hint = match answer.status {
+            200 => return Ok(answer),
+            401 => {
+                ": set the fleet's credentials, allow that user `action: read`, and leave `basic` in rtspAuthMethods"
             }
-            match Message::<&[u8]>::parse(&buffer) {
-                Ok((Message::Response(response), _)) => return Reply::of(method, &response),
-                Ok(_) => return Err(WarmError::Odd { method, what: "no response" }),
-                Err(ParseError::Error) => return Err(WarmError::Odd { method, what: "garbage" }),
-                Err(ParseError::Incomplete(_)) if buffer.len() >= MAX_ANSWER => {
-                    return Err(WarmError::Odd { method, what: "an answer without end" });
-                }
-                Err(ParseError::Incomplete(_)) => {}
-            }
-        }
+            404 => ": nobody publishes it",
+            461 => ": allow tcp in rtspTransports",
+            _ => "",
+        };
+        bail!("{method} was answered {}{hint}", answer.status)
     }
 }
 
-async fn connect(target: &Target) -> io::Result<TcpStream> {
-    let Some(port) = target.tls_only_at else { return TcpStream::connect(&target.address).await };
-    let host = target.address.rsplit_once(':').map_or(&*target.address, |(host, _)| host);
+/// As the server is now: it may have been started with another file.
+async fn connect(WarmerSettings { rtsp, tls_only_at, .. }: &WarmerSettings) -> io::Result<TcpStream> {
+    let port @ 1.. = tls_only_at.load(Ordering::Relaxed) else { return TcpStream::connect(rtsp).await };
+    let host = rtsp.rsplit_once(':').map_or(rtsp.as_str(), |(host, _)| host);
     let tls = Tls::of_this_machine().map_err(io::Error::other)?;
     TcpStream::connect(tls.tunnel(host, port).await?).await
 }
 
-/// What is needed of a response.
-struct Reply {
-    session: Option<String>,
-    content_base: Option<String>,
-    body: Vec<u8>,
-}
-
-impl Reply {
-    fn of(method: &'static str, response: &rtsp_types::Response<&[u8]>) -> Result<Self, WarmError> {
-        if response.status() != StatusCode::Ok {
-            let status = u16::from(response.status());
-            let hint = match status {
-                401 => {
-                    ": set the fleet's credentials, allow that user `action: read`, and leave `basic` in rtspAuthMethods"
-                }
-                404 => ": nobody publishes it",
-                461 => ": allow tcp in rtspTransports",
-                _ => "",
-            };
-            return Err(WarmError::Refused { method, status, hint });
-        }
-        let header = |name: rtsp_types::HeaderName| response.header(&name).map(|value| value.as_str().trim());
-        // These are sent back in requests, where a line's end or a space would make another request of it.
-        let sendable =
-            |text: &str| !text.is_empty() && text.len() <= 1024 && text.bytes().all(|b| b.is_ascii_graphic());
-        let session = header(headers::SESSION).and_then(|value| value.split(';').next()).map(str::trim);
-        let content_base = header(headers::CONTENT_BASE);
-        for text in [session, content_base].into_iter().flatten() {
-            if !sendable(text) {
-                return Err(WarmError::Odd { method, what: "a header that cannot be sent back" });
-            }
-        }
-        Ok(Self {
-            session: session.map(str::to_owned),
-            content_base: content_base.map(str::to_owned),
-            body: response.body().to_vec(),
-        })
-    }
+/// What is sent back in requests, where a line's end or a space would make another request of it.
+fn sendable(text: &str) -> anyhow::Result<&str> {
+    let fits = (1..=1024).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
+    ensure!(fits, "an answer has a header or a control attribute that cannot be sent back");
+    Ok(text)
 }
 
 /// The `a=control` of each `m=` section (RFC 2326 appendix C.1.1).
-fn track_controls(sdp: &[u8]) -> Result<Vec<String>, WarmError> {
-    let odd = |what| WarmError::Odd { method: "DESCRIBE", what };
+fn track_controls(sdp: &[u8]) -> anyhow::Result<Vec<String>> {
     // Cameras name themselves in Latin-1 or GBK, and MediaMTX passes that on. A control is ASCII.
     let sdp = String::from_utf8_lossy(sdp);
     let mut controls: Vec<Option<&str>> = Vec::new();
@@ -263,32 +166,21 @@ fn track_controls(sdp: &[u8]) -> Result<Vec<String>, WarmError> {
             *track = Some(control);
         }
     }
-    if controls.is_empty() || controls.len() > MAX_TRACKS {
-        return Err(odd("an SDP with no track, or too many"));
-    }
-    let sendable = |control: &&str| control.len() <= 1024 && control.bytes().all(|b| b.is_ascii_graphic());
-    let controls: Option<Vec<_>> = controls.into_iter().map(|c| c.filter(sendable).map(str::to_owned)).collect();
-    controls.ok_or_else(|| odd("a track without a usable control attribute"))
-}
-
-fn track_url(aggregate: &str, control: &str) -> String {
-    if control.starts_with("rtsp://") || control.starts_with("rtsps://") {
-        control.to_owned()
-    } else if control == "*" {
-        aggregate.to_owned()
-    } else {
-        format!("{}/{control}", aggregate.trim_end_matches('/'))
-    }
+    ensure!((1..=MAX_TRACKS).contains(&controls.len()), "an SDP with no track, or too many");
+    controls
+        .into_iter()
+        .map(|control| Ok(sendable(control.context("a track without a control attribute")?)?.to_owned()))
+        .collect()
 }
 
 /// Empties the socket's receive buffer. Bounded by a turn, so that one fast stream does not hold up the agent.
-fn throw_away(stream: &TcpStream) -> Result<usize, WarmError> {
+fn throw_away(stream: &TcpStream) -> anyhow::Result<usize> {
     SCRAP_BUFFER.with_borrow_mut(|scrap| {
         scrap.resize(SCRAP, 0);
         let mut bytes = 0;
         for _ in 0..64 {
             match stream.try_read(scrap) {
-                Ok(0) => return Err(WarmError::Closed),
+                Ok(0) => bail!("the server closed the connection"),
                 Ok(n) => {
                     bytes += n;
                     // Less than asked for: the buffer is empty, and one more call would only say so.

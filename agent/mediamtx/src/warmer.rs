@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU16;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, oneshot};
 use mtxfleet_wire::{NodeId, StreamName};
 
 use super::Credentials;
-use super::warm_reader::{Target, WarmReader};
+use super::warm_reader::WarmReader;
 
 /// Streams that are opened at the same time: after a restart of the server all are to be opened anew.
 const OPENING_AT_ONCE: usize = 16;
@@ -34,49 +34,19 @@ pub struct WarmerSettings {
     pub max: usize,
 }
 
-/// What the warmer does, for the metrics. Counters count from its start.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WarmStatus {
-    /// Streams it tries to keep open.
-    pub wanted: usize,
-    /// Of these, streams that play.
-    pub open: u64,
-    /// Streams of the last list that were beyond `max`.
-    pub beyond_max: usize,
-    /// Openings that failed, and sessions that broke.
-    pub failures: u64,
-    /// Bytes read and thrown away.
-    pub thrown_away: u64,
-}
-
-#[derive(Debug, Default)]
-struct Counters {
-    open: AtomicU64,
-    failures: AtomicU64,
-    thrown_away: AtomicU64,
-}
-
 /// Dropping it closes all its streams.
 #[derive(Debug)]
 pub struct Warmer {
     settings: WarmerSettings,
     /// Dropping the sender ends the stream's task.
-    kept: HashMap<StreamName, oneshot::Sender<()>>,
-    beyond_max: usize,
-    counters: Arc<Counters>,
+    pub(super) kept: HashMap<StreamName, oneshot::Sender<()>>,
     opening: Arc<Semaphore>,
 }
 
 impl Warmer {
     #[must_use]
     pub fn new(settings: WarmerSettings) -> Self {
-        Self {
-            settings,
-            kept: HashMap::new(),
-            beyond_max: 0,
-            counters: Arc::default(),
-            opening: Arc::new(Semaphore::new(OPENING_AT_ONCE)),
-        }
+        Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(OPENING_AT_ONCE)) }
     }
 
     /// From now on exactly these are kept open: those not named are closed, those open already are not touched.
@@ -84,48 +54,17 @@ impl Warmer {
     pub fn set(&mut self, mut wanted: Vec<StreamName>) {
         wanted.sort_unstable();
         wanted.dedup();
-        self.beyond_max = wanted.len().saturating_sub(self.settings.max);
-        if self.beyond_max > 0 {
+        if wanted.len() > self.settings.max {
             tracing::warn!(wanted = wanted.len(), max = self.settings.max, "more streams to warm than allowed");
             wanted.truncate(self.settings.max);
         }
         self.kept.retain(|stream, _| wanted.binary_search(stream).is_ok());
         for stream in wanted {
-            if !self.kept.contains_key(&stream) {
-                let stop = self.start(&stream);
-                self.kept.insert(stream, stop);
-            }
-        }
-    }
-
-    #[must_use]
-    pub fn status(&self) -> WarmStatus {
-        WarmStatus {
-            wanted: self.kept.len(),
-            open: self.counters.open.load(Ordering::Relaxed),
-            beyond_max: self.beyond_max,
-            failures: self.counters.failures.load(Ordering::Relaxed),
-            thrown_away: self.counters.thrown_away.load(Ordering::Relaxed),
-        }
-    }
-
-    fn start(&self, stream: &StreamName) -> oneshot::Sender<()> {
-        let (stop, stopped) = oneshot::channel();
-        let (settings, counters) = (self.settings.clone(), Arc::clone(&self.counters));
-        tokio::spawn(keep_warm(settings, stream.clone(), stopped, counters, Arc::clone(&self.opening)));
-        stop
-    }
-}
-
-impl WarmerSettings {
-    /// As the server is now: it may have been started with another file.
-    fn target(&self, stream: &StreamName) -> Target {
-        let Self { rtsp, tls_only_at, credentials, node, .. } = self;
-        Target {
-            address: rtsp.clone(),
-            tls_only_at: Some(tls_only_at.load(Ordering::Relaxed)).filter(|port| *port != 0),
-            url: format!("rtsp://{rtsp}/{stream}?warm={node}"),
-            authorization: credentials.as_ref().map(Credentials::basic),
+            self.kept.entry(stream).or_insert_with_key(|stream| {
+                let (stop, stopped) = oneshot::channel();
+                tokio::spawn(keep_warm(self.settings.clone(), stream.clone(), stopped, Arc::clone(&self.opening)));
+                stop
+            });
         }
     }
 }
@@ -135,14 +74,13 @@ async fn keep_warm(
     settings: WarmerSettings,
     stream: StreamName,
     mut stop: oneshot::Receiver<()>,
-    counters: Arc<Counters>,
     opening: Arc<Semaphore>,
 ) {
     let mut pause = FIRST_PAUSE;
     loop {
         let open = async {
             let _place = opening.acquire().await;
-            WarmReader::open(&settings.target(&stream)).await
+            WarmReader::open(&settings, &stream).await
         };
         let opened = tokio::select! {
             biased;
@@ -152,25 +90,16 @@ async fn keep_warm(
         let broke = match opened {
             Ok(reader) => {
                 pause = FIRST_PAUSE;
-                counters.open.fetch_add(1, Ordering::Relaxed);
-                let count = |bytes| {
-                    counters.thrown_away.fetch_add(bytes as u64, Ordering::Relaxed);
-                };
-                let ended = reader.keep_open(&mut stop, count).await;
-                counters.open.fetch_sub(1, Ordering::Relaxed);
-                match ended {
-                    Ok(()) => return,
-                    Err(broke) => broke,
-                }
+                let Err(broke) = reader.keep_open(&mut stop).await else { return };
+                broke
             }
             Err(refused) => refused,
         };
-        counters.failures.fetch_add(1, Ordering::Relaxed);
-        let cause = std::error::Error::source(&broke).map(ToString::to_string);
+        let error = format!("{broke:#}");
         if pause == FIRST_PAUSE {
-            tracing::warn!(%stream, error = %broke, cause, "a stream is not kept warm; trying on");
+            tracing::warn!(%stream, %error, "a stream is not kept warm; trying on");
         } else {
-            tracing::debug!(%stream, error = %broke, cause, again_in = ?pause, "a stream is still not kept warm");
+            tracing::debug!(%stream, %error, again_in = ?pause, "a stream is still not kept warm");
         }
         tokio::select! {
             _ = &mut stop => return,

@@ -1,9 +1,26 @@
 use super::*;
+use crate::warm_reader::WarmReader;
 use mtxfleet_wire::{NodeId, StreamName};
 
-fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
+fn reading(rtsp: SocketAddr, credentials: Option<Credentials>) -> WarmerSettings {
     let node = NodeId::new("d2").unwrap();
-    Warmer::new(WarmerSettings { rtsp: rtsp.to_string(), tls_only_at: Arc::default(), credentials, node, max: 3 })
+    WarmerSettings { rtsp: rtsp.to_string(), tls_only_at: Arc::default(), credentials, node, max: 3 }
+}
+
+fn warmer(rtsp: SocketAddr, credentials: Option<Credentials>) -> Warmer {
+    Warmer::new(reading(rtsp, credentials))
+}
+
+/// Why `cam1` is not opened there without a login.
+async fn refusal(rtsp: SocketAddr) -> String {
+    let opened = WarmReader::open(&reading(rtsp, None), &StreamName::new("cam1").unwrap()).await;
+    format!("{:#}", opened.err().expect("it is not opened"))
+}
+
+/// Bytes that the server has sent to the warmer's readers.
+async fn sent(api: &MediaMtx) -> u64 {
+    let sessions = api.sample(&Clock::start()).await.unwrap().sessions;
+    sessions.iter().filter(|s| s.query == "warm=d2" && s.state == SessionState::Read).map(|s| s.outbound_bytes).sum()
 }
 
 fn streams<const N: usize>(names: [&str; N]) -> Vec<StreamName> {
@@ -39,7 +56,7 @@ async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
     let mut warmer = warmer(distribution.rtsp, None);
     warmer.set(streams(["cam1", "site/cam2", "cam1"]));
     wait_for("both streams warm", async || open("cam1").await && open("site/cam2").await).await;
-    wait_for("bytes thrown away", async || warmer.status().thrown_away > 20_000).await;
+    wait_for("bytes thrown away", async || sent(&api).await > 20_000).await;
     let sample = api.sample(&clock).await.unwrap();
     let readers: Vec<_> = sample.sessions.iter().filter(|s| s.state == SessionState::Read).collect();
     assert_eq!(readers.len(), 2);
@@ -54,7 +71,7 @@ async fn a_stream_is_open_while_it_is_kept_warm_and_closes_afterwards() {
     .await;
     let sample = api.sample(&clock).await.unwrap();
     assert!(sample.sessions.iter().any(|s| s.id == before));
-    assert_eq!((warmer.status().wanted, warmer.status().open), (1, 1));
+    assert_eq!(sample.sessions.iter().filter(|s| s.state == SessionState::Read).count(), 1);
 
     drop(warmer);
     wait_for("the end of every path", async || api.sample(&clock).await.unwrap().paths.iter().all(|p| !p.available))
@@ -72,14 +89,13 @@ async fn a_stream_is_kept_warm_on_a_server_that_speaks_tls_only() {
     };
     let _camera = ingestion.publish("cam1");
     let (api, clock) = (MediaMtx::new(settings(distribution.api)).unwrap(), Clock::start());
-    let (rtsp, node) = (distribution.rtsp.to_string(), NodeId::new("d2").unwrap());
-    let tls_only_at = Arc::clone(&api.tls_only_at);
-    let mut warmer = Warmer::new(WarmerSettings { rtsp, tls_only_at, credentials: None, node, max: 3 });
+    let (plain, tries) = rtsp_server_that_says(b"RTSP/1.0 400 Bad Request\r\n\r\n").await;
+    let mut warmer = Warmer::new(WarmerSettings { tls_only_at: Arc::clone(&api.tls_only_at), ..reading(plain, None) });
     // As after the start of an agent: nobody has looked yet.
     warmer.set(streams(["cam1"]));
-    wait_for("a vain try", async || warmer.status().failures > 0).await;
+    wait_for("a vain try", async || tries.load(Ordering::Relaxed) > 0).await;
     api.sample(&clock).await.unwrap();
-    wait_for("a warm stream", async || warmer.status().thrown_away > 20_000).await;
+    wait_for("a warm stream", async || sent(&api).await > 20_000).await;
     let sample = api.sample(&clock).await.unwrap();
     assert!(sample.paths.iter().any(|path| path.name == "cam1" && path.available), "{:?}", sample.paths);
 }
@@ -99,7 +115,6 @@ async fn a_warm_stream_that_breaks_is_opened_again() {
     let first = reader().await.unwrap();
     api.disconnect(Protocol::Rtsp, &first).await.unwrap();
     wait_for("a new reader", async || reader().await.is_some_and(|id| id != first)).await;
-    assert!(warmer.status().failures >= 1);
 }
 
 #[tokio::test]
@@ -111,34 +126,36 @@ async fn the_fleets_credentials_open_a_guarded_stream() {
     let _camera = server.publish("cam1");
     let mut with = warmer(server.rtsp, Some(credentials()));
     with.set(streams(["cam1"]));
-    wait_for("a warm stream", async || with.status().thrown_away > 0).await;
-    let mut without = warmer(server.rtsp, None);
-    without.set(streams(["cam1"]));
-    wait_for("a refusal", async || without.status().failures > 0).await;
-    assert_eq!(without.status().open, 0);
+    let api = MediaMtx::new(settings(server.api)).unwrap();
+    wait_for("a warm stream", async || sent(&api).await > 0).await;
+    let refused = refusal(server.rtsp).await;
+    assert!(refused.starts_with("DESCRIBE was answered 401: set the fleet's credentials"), "{refused}");
 }
 
 #[tokio::test]
 async fn no_more_streams_than_allowed_are_opened() {
     let mut warmer = warmer(free_address(), None);
     warmer.set(streams(["a", "b", "c", "d", "e"]));
-    assert_eq!((warmer.status().wanted, warmer.status().beyond_max), (3, 2));
+    assert_eq!(warmer.kept.len(), 3);
     warmer.set(vec![]);
-    assert_eq!((warmer.status().wanted, warmer.status().beyond_max), (0, 0));
+    assert_eq!(warmer.kept.len(), 0);
 }
 
-/// Answers the first request with `answer`, then nothing.
-async fn rtsp_server_that_says(answer: &'static [u8]) -> SocketAddr {
+/// Answers the first request with `answer`, then nothing; and counts its connections.
+async fn rtsp_server_that_says(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
+    let tries = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&tries);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
+            counted.fetch_add(1, Ordering::Relaxed);
             let mut request = [0; 4096];
             let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut request).await;
             let _ = stream.write_all(answer).await;
         }
     });
-    address
+    (address, tries)
 }
 
 #[tokio::test]
@@ -151,12 +168,17 @@ async fn an_answer_that_is_no_rtsp_is_a_failure_and_tried_again() {
         b"$\0\0\x01a",
         b"",
     ] {
-        let mut warmer = warmer(rtsp_server_that_says(answer).await, None);
+        let (server, tries) = rtsp_server_that_says(answer).await;
+        let mut warmer = warmer(server, None);
         warmer.set(streams(["cam1"]));
-        wait_for("two failures", async || warmer.status().failures >= 2).await;
-        assert_eq!(warmer.status().open, 0);
+        wait_for("a second try", async || tries.load(Ordering::Relaxed) >= 2).await;
+        refusal(server).await;
     }
 }
+
+/// Of [`stream_for_ever`]: streams that play, and the bytes of all of them.
+static PLAYING: AtomicUsize = AtomicUsize::new(0);
+static SENT: AtomicUsize = AtomicUsize::new(0);
 
 /// Answers DESCRIBE, SETUP and PLAY, then sends 4 Mbit/s in bursts of one frame at 25 frames a second.
 async fn stream_for_ever(stream: tokio::net::TcpStream) {
@@ -177,17 +199,19 @@ async fn stream_for_ever(stream: tokio::net::TcpStream) {
             _ => return,
         }
     }
+    PLAYING.fetch_add(1, Ordering::Relaxed);
     let mut frame = tokio::time::interval(Duration::from_millis(40));
     loop {
         frame.tick().await;
         if write.write_all(&[0; 20_000]).await.is_err() {
             return;
         }
+        SENT.fetch_add(20_000, Ordering::Relaxed);
     }
 }
 
 #[tokio::test]
-#[ignore = "a measurement: cargo test --release -p mtxfleet --lib cost_of_warming -- --ignored --nocapture"]
+#[ignore = "a measurement: cargo test --release -p mtxfleet-mediamtx --lib cost_of_warming -- --ignored --nocapture"]
 async fn cost_of_warming() {
     let (told, address) = std::sync::mpsc::channel();
     // In a thread of its own, so that this thread's CPU time is the agent's.
@@ -207,11 +231,11 @@ async fn cost_of_warming() {
     let mut warmer =
         Warmer::new(WarmerSettings { rtsp, tls_only_at: Arc::default(), credentials: None, node, max: count });
     warmer.set((0..count).map(|n| StreamName::new(format!("cam{n}")).unwrap()).collect());
-    wait_for("all open", async || warmer.status().open == count as u64).await;
-    let (cpu, bytes) = (super::against_the_real_one::thread_cpu(), warmer.status().thrown_away);
+    wait_for("all open", async || PLAYING.load(Ordering::Relaxed) == count).await;
+    let (cpu, bytes) = (super::against_the_real_one::thread_cpu(), SENT.load(Ordering::Relaxed));
     let span = Duration::from_secs(5);
     tokio::time::sleep(span).await;
     let cpu = super::against_the_real_one::thread_cpu() - cpu;
-    let rate = mtxfleet_wire::Bitrate::from_bytes(warmer.status().thrown_away - bytes, span);
+    let rate = mtxfleet_wire::Bitrate::from_bytes((SENT.load(Ordering::Relaxed) - bytes) as u64, span);
     println!("{count} warm streams, {rate} in all: {:.2} % of a core", cpu.as_secs_f64() / span.as_secs_f64() * 100.0);
 }
