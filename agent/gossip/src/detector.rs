@@ -16,10 +16,12 @@ use mtxfleet_wire::NodeId;
 
 use super::pace::Pace;
 use super::probe::{Nonce, Probe, Received, Subject};
-use super::silence::{Act, Silence, quiet_looks};
+use super::silence::{Act, Silence};
 
 /// How often the others are looked at.
 pub const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Gossip rounds without a sign of life after which a node is asked.
+const QUIET_ROUNDS: u32 = 2;
 /// A look that comes so long after the last one is late.
 const LATE: Duration = Duration::from_millis(250);
 /// Where all looks are late, every one of so many must do.
@@ -83,6 +85,12 @@ pub struct Detector {
     doubts: u64,
     acts: Vec<(NodeId, Act)>,
     to_send: Vec<(SocketAddr, Probe)>,
+}
+
+/// Looks without a sign of life after which a node is asked; `round`: time between two heartbeats.
+#[must_use]
+pub fn quiet_looks(round: Duration) -> u32 {
+    ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
 }
 
 impl Detector {
@@ -307,12 +315,6 @@ impl Detector {
             }
             self.to_send.push((*address, probe(nonce, about.clone())));
         }
-    }
-}
-
-impl std::fmt::Debug for Detector {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Detector").field("watched", &self.watched.keys()).finish_non_exhaustive()
     }
 }
 

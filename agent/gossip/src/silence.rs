@@ -15,14 +15,9 @@
 //! Time is counted in looks. When this process itself was held up for a while, it has looked once since, and nobody was
 //! silent for longer than that.
 
-use std::time::Duration;
-
-use super::detector::LOOK_EVERY;
 use super::probe::Nonce;
 
-/// Gossip rounds without a sign of life after which a node is asked.
-const QUIET_ROUNDS: u32 = 2;
-/// So many times as long where another node keeps asking it.
+/// A node is asked after so many quiet times, not after one, where another node keeps asking it.
 const PATIENCE: u32 = 8;
 /// Looks after the first ping at which others are asked to help.
 const DOUBT_AT: u32 = 2;
@@ -71,14 +66,8 @@ pub struct Silence<A> {
     askers: Vec<(A, Nonce)>,
 }
 
-/// Looks without a sign of life after which a node is asked; `round`: time between two heartbeats.
-#[must_use]
-pub fn quiet_looks(round: Duration) -> u32 {
-    ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
-}
-
 impl<A> Silence<A> {
-    /// `quiet_at`: see [`quiet_looks`].
+    /// `quiet_at`: looks without a sign of life after which it is asked.
     #[must_use]
     pub const fn new(quiet_at: u32) -> Self {
         Self {
@@ -233,7 +222,10 @@ impl<A> Silence<A> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::detector::quiet_looks;
 
     fn heard() -> Silence<u8> {
         let mut silence = Silence::new(quiet_looks(Duration::from_millis(200)));
