@@ -74,12 +74,6 @@ impl Codec {
     }
 }
 
-impl std::fmt::Debug for Codec {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Codec").finish_non_exhaustive()
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use chitchat::ChitchatId;

@@ -1,6 +1,7 @@
 //! What gossip has sent, received and refused, for `/metrics`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::SetOnce;
 
@@ -62,11 +63,8 @@ impl Refusal {
 /// Live counters, shared by the transport and whoever reads them.
 #[derive(Debug, Default)]
 pub struct GossipCounters {
-    pub(super) datagrams_in: AtomicU64,
-    pub(super) bytes_in: AtomicU64,
-    pub(super) datagrams_out: AtomicU64,
-    pub(super) bytes_out: AtomicU64,
-    pub(super) probes: AtomicU64,
+    /// But for what was refused.
+    figures: Mutex<GossipFigures>,
     /// Handshakes that this node began and ended by sending the other what it lacked.
     pub(super) handshakes: AtomicU64,
     /// Handshakes that are to begin whatever the size of the fleet, since their news cannot wait.
@@ -75,14 +73,6 @@ pub struct GossipCounters {
     pub(super) left_out: AtomicU64,
     /// This node has set more than figures since the last look.
     pub(super) has_news: AtomicBool,
-    pub(super) doubts: AtomicU64,
-    pub(super) opened_with_old_key: AtomicU64,
-    pub(super) send_failures: AtomicU64,
-    pub(super) receive_failures: AtomicU64,
-    pub(super) unreadable_values: AtomicU64,
-    pub(super) oversize_values: AtomicU64,
-    pub(super) streams_not_gossiped: AtomicU64,
-    pub(super) seed_lookup_failures: AtomicU64,
     refused: [AtomicU64; Refusal::ALL.len()],
     pub strangers: Strangers,
     /// Generation of an earlier run of this agent that was later by its clock: the others hear this one only as a later one still.
@@ -95,33 +85,20 @@ impl GossipCounters {
         self.refused[why as usize].fetch_add(1, Relaxed) + 1
     }
 
-    pub(super) fn add(counter: &AtomicU64, amount: usize) {
-        counter.fetch_add(amount as u64, Relaxed);
+    /// To count in. Nobody holds it for longer than that.
+    pub(super) fn figures(&self) -> MutexGuard<'_, GossipFigures> {
+        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[must_use]
     pub fn snapshot(&self) -> GossipFigures {
-        GossipFigures {
-            datagrams_in: self.datagrams_in.load(Relaxed),
-            bytes_in: self.bytes_in.load(Relaxed),
-            datagrams_out: self.datagrams_out.load(Relaxed),
-            bytes_out: self.bytes_out.load(Relaxed),
-            probes: self.probes.load(Relaxed),
-            doubts: self.doubts.load(Relaxed),
-            opened_with_old_key: self.opened_with_old_key.load(Relaxed),
-            send_failures: self.send_failures.load(Relaxed),
-            receive_failures: self.receive_failures.load(Relaxed),
-            unreadable_values: self.unreadable_values.load(Relaxed),
-            oversize_values: self.oversize_values.load(Relaxed),
-            streams_not_gossiped: self.streams_not_gossiped.load(Relaxed),
-            seed_lookup_failures: self.seed_lookup_failures.load(Relaxed),
-            refused: Refusal::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))),
-        }
+        let refused = Refusal::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))).into();
+        GossipFigures { refused, ..*self.figures() }
     }
 }
 
 /// The counters at one moment. All of them only grow, except `streams_not_gossiped`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GossipFigures {
     /// Everything that arrived, refused ones included. Bytes are UDP payload.
     pub datagrams_in: u64,
@@ -146,7 +123,7 @@ pub struct GossipFigures {
     pub streams_not_gossiped: u64,
     pub seed_lookup_failures: u64,
     /// Datagrams (messages for [`Refusal::Unreadable`]) that were refused, by reason.
-    pub refused: [(Refusal, u64); Refusal::ALL.len()],
+    pub refused: Vec<(Refusal, u64)>,
 }
 
 impl GossipFigures {

@@ -29,11 +29,12 @@ mod strangers;
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig};
+use mtxfleet_leader::random::Random;
 use mtxfleet_leader::{OwnReport, Peer};
 use mtxfleet_wire::{ClusterName, NodeId, StreamReport, UnixMillis};
 use tokio::net::UdpSocket;
@@ -46,11 +47,10 @@ pub use seeds::{InvalidSeed, Seed};
 
 use codec::Codec;
 use peers::View;
-use probe::ProbeSender;
 use publish::{TooLong, encode};
 use reporting::report_peers;
 use seal::{Opener, Sealer, Sender};
-use sealed_transport::{Loss, SealedSocket, SealedTransport};
+use sealed_transport::{Outlet, SealedSocket, SealedTransport};
 use seeds::Seeder;
 
 /// Questions and answers of others that wait to be looked at; more are as good as lost.
@@ -166,20 +166,14 @@ impl Gossip {
         let counters = Arc::new(GossipCounters::default());
         let me = Sender { node: settings.node.clone(), address: advertised, generation: generation.0 };
         let nonces = u64::from_le_bytes(random_bytes()?);
-        let socket = Arc::new(socket);
         let sealer = Sealer::new(&settings.cluster, first_key, &me, random_bytes()?);
-        let probe_sender = ProbeSender::new(Arc::clone(&socket), sealer.clone(), Arc::clone(&counters));
+        let out = Outlet::new(socket, sealer, Arc::clone(&counters));
+        let opener = Opener::new(&settings.cluster, &settings.keys);
+        let codec = Codec::new().map_err(|error| GossipError::Start(format!("no memory for zstd: {error}")))?;
         let (probes_in, probes) = mpsc::channel(PROBES_WAITING);
-        let sealed = SealedSocket::new(
-            socket,
-            me.clone(),
-            sealer,
-            Opener::new(&settings.cluster, &settings.keys),
-            Codec::new().map_err(|error| GossipError::Start(format!("no memory for zstd: {error}")))?,
-            probes_in,
-            Arc::clone(&counters),
-        );
-        let transport = SealedTransport::new(sealed.losing(Loss::new(settings.lose_in_1000, nonces)));
+        let mut sealed = SealedSocket::new(out.clone(), me.clone(), opener, codec, probes_in);
+        sealed.loss = (settings.lose_in_1000.into(), Random::new(nonces));
+        let transport = SealedTransport(Mutex::new(Some(sealed)));
         let handle = chitchat::spawn_chitchat(chitchat_config(&settings, &me), Vec::new(), &transport)
             .await
             .map_err(|error| GossipError::Start(format!("{error:#}")))?;
@@ -198,7 +192,7 @@ impl Gossip {
         let (to_node, peers) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         tasks.spawn(seeder.run(Arc::clone(&handle)));
-        tasks.spawn(report_peers(Arc::clone(&handle), view, probes, probe_sender, to_node));
+        tasks.spawn(report_peers(Arc::clone(&handle), view, probes, out, to_node));
         let round = settings.interval;
         Ok((Self { handle, counters, added_seeds, round, listening, advertised, tasks }, peers))
     }
@@ -252,7 +246,7 @@ impl Gossip {
             }
         };
         let value = value.transpose().map_err(|TooLong(bytes)| {
-            GossipCounters::add(&self.counters.oversize_values, 1);
+            self.counters.figures().oversize_values += 1;
             GossipError::TooLong { key, bytes }
         })?;
         let is_new = set(self.handle.chitchat().lock().await.self_node_state(), key, value);
@@ -264,7 +258,7 @@ impl Gossip {
     /// number is returned and counted.
     pub async fn set_streams(&self, streams: &[StreamReport]) -> usize {
         let (shards, not_whole) = publish::encode_streams(streams);
-        self.counters.streams_not_gossiped.store(not_whole as u64, Relaxed);
+        self.counters.figures().streams_not_gossiped = not_whole as u64;
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
@@ -297,7 +291,7 @@ impl Gossip {
             let others = sure.into_iter().chain(unsure);
             others.map(|id| id.gossip_advertise_addr).take(TOLD_AT_ONCE).collect()
         };
-        GossipCounters::add(&self.counters.to_tell, peers.len());
+        self.counters.to_tell.fetch_add(peers.len() as u64, Relaxed);
         peers.iter().take_while(|peer| self.handle.gossip(**peer).is_ok()).count()
     }
 

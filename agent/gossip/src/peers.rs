@@ -14,11 +14,7 @@ use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatId, NodeState};
 use mtxfleet_leader::Peer;
-use mtxfleet_leader::plan::Plan;
-use mtxfleet_wire::{
-    CamerasReport, Control, DecisionsReport, DrainReport, LoadReport, NodeFacts, NodeId, STREAM_SHARDS, SettingsReport,
-    StreamReport, TermsReport,
-};
+use mtxfleet_wire::{Control, LoadReport, NodeId, STREAM_SHARDS, StreamReport};
 use serde::de::DeserializeOwned;
 
 use super::counters::GossipCounters;
@@ -58,24 +54,20 @@ struct ParsedPeer {
     seen_at: u64,
     version: (u64, u64),
     left: bool,
-    facts: Slot<NodeFacts>,
-    load: Slot<LoadReport>,
-    drain: Slot<DrainReport>,
-    moves: Slot<DrainReport>,
-    terms: Slot<TermsReport>,
-    plan: Slot<Arc<Plan>>,
-    decisions: Slot<Arc<DecisionsReport>>,
-    controls: Slot<Arc<[Control]>>,
-    cameras: Slot<CamerasReport>,
-    settings: Slot<SettingsReport>,
-    shards: [Slot<Vec<StreamReport>>; STREAM_SHARDS as usize],
-    /// All shards, joined anew when one of them changed.
-    streams: Arc<[StreamReport]>,
+    /// By key; 0 for one that is not there.
+    versions: BTreeMap<&'static str, u64>,
+    /// Whether it is alive is for the detector to say. Its streams are all shards, joined anew when one of them changed.
+    peer: Peer,
+    controls: Option<Arc<[Control]>>,
+    shards: [Option<Vec<StreamReport>>; STREAM_SHARDS as usize],
 }
 
-struct Slot<T> {
-    version: u64,
-    value: Option<T>,
+/// One reading of a peer's values.
+struct Reading<'a> {
+    node: &'a NodeId,
+    state: &'a NodeState,
+    versions: &'a mut BTreeMap<&'static str, u64>,
+    counters: &'a GossipCounters,
 }
 
 impl View {
@@ -141,22 +133,8 @@ impl View {
     /// All peers that have not left, in order of their ids.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
-        let peer = |(node, known): (&NodeId, &ParsedPeer)| Peer {
-            node: node.clone(),
-            alive: self.detector.is_alive(node),
-            facts: known.facts.value.clone(),
-            load: known.load.value.clone(),
-            streams: Arc::clone(&known.streams),
-            drain: known.drain.value.clone(),
-            moves: known.moves.value.clone(),
-            terms: known.terms.value.clone(),
-            plan: known.plan.value.clone(),
-            decisions: known.decisions.value.clone(),
-            controls: known.controls.value.clone().unwrap_or_default(),
-            cameras: known.cameras.value.clone(),
-            settings: known.settings.value.clone(),
-        };
-        self.known.iter().filter(|(_, known)| !known.left).map(peer).collect()
+        let staying = self.known.iter().filter(|(_, known)| !known.left);
+        staying.map(|(node, known)| Peer { alive: self.detector.is_alive(node), ..known.peer.clone() }).collect()
     }
 
     /// Whether somebody fell silent so lately that others keep time over it.
@@ -167,7 +145,7 @@ impl View {
 
     /// What is to be asked and answered, by address.
     pub fn take_probes(&mut self) -> std::vec::Drain<'_, (SocketAddr, Probe)> {
-        self.counters.doubts.store(self.detector.doubts(), Relaxed);
+        self.counters.figures().doubts = self.detector.doubts();
         self.detector.take_probes()
     }
 
@@ -180,7 +158,7 @@ impl View {
         let mut change = Change::None;
         if self.known.get(node).is_none_or(|known| known.id != *id) {
             change = Change::Matters;
-            self.known.insert(node.clone(), ParsedPeer::new(id.clone()));
+            self.known.insert(node.clone(), ParsedPeer::new(node.clone(), id.clone()));
         }
         let Some(known) = self.known.get_mut(node) else { return change };
         known.seen_at = self.looks;
@@ -230,58 +208,38 @@ impl View {
     }
 }
 
-impl std::fmt::Debug for View {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("View").field("known", &self.known.keys()).finish_non_exhaustive()
-    }
-}
-
 impl ParsedPeer {
-    fn new(id: ChitchatId) -> Self {
-        Self {
-            id,
-            seen_at: 0,
-            version: (0, 0),
-            left: false,
-            facts: Slot::default(),
-            load: Slot::default(),
-            drain: Slot::default(),
-            moves: Slot::default(),
-            terms: Slot::default(),
-            plan: Slot::default(),
-            decisions: Slot::default(),
-            controls: Slot::default(),
-            cameras: Slot::default(),
-            settings: Slot::default(),
-            shards: Default::default(),
-            streams: Arc::default(),
-        }
+    fn new(node: NodeId, id: ChitchatId) -> Self {
+        let (versions, controls, shards) = Default::default();
+        Self { id, seen_at: 0, version: (0, 0), left: false, versions, peer: Peer::silent(node), controls, shards }
     }
 
     fn read(&mut self, node: &NodeId, state: &NodeState, counters: &GossipCounters) -> Change {
+        let (mut reading, peer) = (Reading { node, state, versions: &mut self.versions, counters }, &mut self.peer);
         let mut matters = std::mem::replace(&mut self.left, state.contains_key(LEFT)) != self.left;
-        matters |= self.facts.read(node, state, FACTS, counters);
-        matters |= self.drain.read(node, state, DRAIN, counters);
-        matters |= self.moves.read(node, state, MOVES, counters);
-        matters |= self.terms.read(node, state, TERMS, counters);
-        matters |= self.plan.read_shared::<Plan>(node, state, PLAN, counters);
-        matters |= self.controls.read_shared::<Vec<Control>>(node, state, CONTROLS, counters);
-        matters |= self.cameras.read(node, state, CAMERAS, counters);
-        matters |= self.settings.read(node, state, SETTINGS, counters);
+        matters |= reading.update(FACTS, &mut peer.facts);
+        matters |= reading.update(DRAIN, &mut peer.drain);
+        matters |= reading.update(MOVES, &mut peer.moves);
+        matters |= reading.update(TERMS, &mut peer.terms);
+        matters |= reading.update(PLAN, &mut peer.plan);
+        matters |= reading.update(CAMERAS, &mut peer.cameras);
+        matters |= reading.update(SETTINGS, &mut peer.settings);
+        if reading.update(CONTROLS, &mut self.controls) {
+            (peer.controls, matters) = (self.controls.clone().unwrap_or_default(), true);
+        }
         let mut streams_changed = false;
         for (shard, key) in self.shards.iter_mut().zip(STREAMS) {
-            streams_changed |= shard.read(node, state, key, counters);
+            streams_changed |= reading.update(key, shard);
         }
         if streams_changed {
-            let streams = self.shards.iter().filter_map(|shard| shard.value.as_ref()).flatten().cloned().collect();
-            let before = std::mem::replace(&mut self.streams, streams);
-            matters |= !before.iter().map(without_rate).eq(self.streams.iter().map(without_rate));
+            let before =
+                std::mem::replace(&mut peer.streams, self.shards.iter().flatten().flatten().cloned().collect());
+            matters |= !before.iter().map(without_rate).eq(peer.streams.iter().map(without_rate));
         }
         let words = |load: &Option<LoadReport>| load.as_ref().map(|load| (load.state, load.server.clone()));
-        let before = words(&self.load.value);
-        let figures = self.load.read(node, state, LOAD, counters)
-            | self.decisions.read_shared::<DecisionsReport>(node, state, DECISIONS, counters);
-        if matters || before != words(&self.load.value) {
+        let before = words(&peer.load);
+        let figures = reading.update(LOAD, &mut peer.load) | reading.update(DECISIONS, &mut peer.decisions);
+        if matters || before != words(&peer.load) {
             Change::Matters
         } else if figures || streams_changed {
             Change::Figures
@@ -296,57 +254,22 @@ fn without_rate(stream: &StreamReport) -> (StreamReport, bool) {
     (StreamReport { bitrate: None, ..stream.clone() }, stream.bitrate.is_some())
 }
 
-impl<T> Default for Slot<T> {
-    fn default() -> Self {
-        Self { version: 0, value: None }
-    }
-}
-
-impl<T: DeserializeOwned> Slot<T> {
-    /// Parses the value if its version is new; true when it was.
-    fn read(&mut self, node: &NodeId, state: &NodeState, key: &str, counters: &GossipCounters) -> bool {
-        self.read_as::<T>(node, state, key, counters, |value| value)
-    }
-}
-
-impl<S: ?Sized> Slot<Arc<S>> {
-    /// The same for a value that is kept shared, parsed as `T`.
-    fn read_shared<T>(&mut self, node: &NodeId, state: &NodeState, key: &str, counters: &GossipCounters) -> bool
-    where
-        T: DeserializeOwned,
-        Arc<S>: From<T>,
-    {
-        self.read_as::<T>(node, state, key, counters, Arc::from)
-    }
-}
-
-impl<V> Slot<V> {
-    fn read_as<T: DeserializeOwned>(
-        &mut self,
-        node: &NodeId,
-        state: &NodeState,
-        key: &str,
-        counters: &GossipCounters,
-        keep: fn(T) -> V,
-    ) -> bool {
+impl Reading<'_> {
+    /// Parses the value if its version is new; true when it was, and there is or was one.
+    fn update<T: DeserializeOwned>(&mut self, key: &'static str, known: &mut Option<T>) -> bool {
         // Deleted keys keep a version until they are forgotten, which then shows as version 0.
-        let found = state.get_versioned(key);
+        let found = self.state.get_versioned(key);
         let version = found.map_or(0, |value| value.version);
-        if version == self.version {
+        if std::mem::replace(self.versions.entry(key).or_default(), version) == version {
             return false;
         }
-        self.version = version;
-        let had_one = self.value.is_some();
-        self.value = found.filter(|value| !value.is_deleted()).and_then(|value| {
-            serde_json::from_str(&value.value)
-                .inspect_err(|error| {
-                    GossipCounters::add(&counters.unreadable_values, 1);
-                    tracing::debug!(%node, key, %error, "a peer's report cannot be read");
-                })
-                .ok()
-                .map(keep)
-        });
-        had_one || self.value.is_some()
+        let unreadable = |error: &serde_json::Error| {
+            self.counters.figures().unreadable_values += 1;
+            tracing::debug!(node = %self.node, key, %error, "a peer's report cannot be read");
+        };
+        let found = found.filter(|value| !value.is_deleted());
+        let new = found.and_then(|value| serde_json::from_str(&value.value).inspect_err(unreadable).ok());
+        std::mem::replace(known, new).is_some() || known.is_some()
     }
 }
 

@@ -11,7 +11,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::PROBES_WAITING;
 use super::detector::LOOK_EVERY;
 use super::peers::{Change, View};
-use super::probe::{ProbeSender, Received};
+use super::probe::Received;
+use super::sealed_transport::Outlet;
 
 /// Load figures are new every second on every node, so they wait for each other this long before a new list of peers
 /// is made of them.
@@ -24,7 +25,7 @@ pub(super) async fn report_peers(
     handle: Arc<ChitchatHandle>,
     mut view: View,
     mut probes: mpsc::Receiver<Received>,
-    mut sender: ProbeSender,
+    mut out: Outlet,
     to_node: mpsc::Sender<Vec<Peer>>,
 ) {
     let ended = handle.termination_watcher();
@@ -50,7 +51,7 @@ pub(super) async fn report_peers(
                 }
             };
             for (to, probe) in view.take_probes() {
-                sender.send(to, &probe);
+                out.probe(to, &probe);
             }
             pending = pending.max(change);
             let due = match pending {

@@ -127,12 +127,6 @@ impl Sealer {
     }
 }
 
-impl std::fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sealer").field("next_counter", &self.next_counter).finish_non_exhaustive()
-    }
-}
-
 /// Opens what members of one cluster sealed, with any of the keys in use.
 pub struct Opener {
     ciphers: Vec<Cipher>,
@@ -184,12 +178,6 @@ impl Opener {
         let counter = u64::from_be_bytes(nonce[16..].try_into().map_err(|_| Refusal::Truncated)?);
         let (sender, part, body) = decode(counter, sealed).ok_or(Refusal::Unreadable)?;
         Ok(Opened { sender, part, body, key })
-    }
-}
-
-impl std::fmt::Debug for Opener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Opener").field("keys", &self.ciphers.len()).finish_non_exhaustive()
     }
 }
 

@@ -4,6 +4,7 @@
 //! Architecture invariant: nothing here ends the gossip loop. chitchat stops for ever at the first error that `recv`
 //! returns, so there is none: what is bad is counted and passed over.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
@@ -20,21 +21,14 @@ use tokio::time::Instant;
 use super::codec::Codec;
 use super::counters::{GossipCounters, Refusal};
 use super::fragments::Senders;
-use super::probe::{Probe, ProbeSender, Received};
+use super::probe::{Probe, Received};
 use super::seal::{MAX_DATAGRAM, Opener, Part, Sealer, Sender};
 
 /// After an error of the socket itself (out of memory, say), so that one that stays does not spin.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// Hands its one socket, bound before, to chitchat.
-pub struct SealedTransport(Mutex<Option<SealedSocket>>);
-
-impl SealedTransport {
-    #[must_use]
-    pub fn new(socket: SealedSocket) -> Self {
-        Self(Mutex::new(Some(socket)))
-    }
-}
+pub struct SealedTransport(pub Mutex<Option<SealedSocket>>);
 
 #[async_trait]
 impl Transport for SealedTransport {
@@ -44,76 +38,89 @@ impl Transport for SealedTransport {
     }
 }
 
-/// Datagrams lost on purpose, for tests and benches: a share of all that arrive, by a fixed generator.
-#[derive(Debug, Clone)]
-pub struct Loss {
-    in_1000: u32,
-    random: Random,
+/// Seals, sends from gossip's one socket, and counts. Probes leave by a clone, and so take the way that gossip takes.
+#[derive(Clone)]
+pub struct Outlet {
+    socket: Arc<UdpSocket>,
+    sealer: Sealer,
+    counters: Arc<GossipCounters>,
+    datagram: Vec<u8>,
 }
 
-impl Loss {
+impl Outlet {
     #[must_use]
-    pub const fn new(in_1000: u32, seed: u64) -> Self {
-        Self { in_1000, random: Random::new(seed) }
+    pub fn new(socket: UdpSocket, sealer: Sealer, counters: Arc<GossipCounters>) -> Self {
+        Self { socket: Arc::new(socket), sealer, counters, datagram: Vec::new() }
     }
 
-    fn drops(&mut self) -> bool {
-        self.random.in_1000(self.in_1000.into())
+    /// At once or not at all: one that was not sent is asked again, like one that was lost.
+    pub fn probe(&mut self, to: SocketAddr, probe: &Probe) {
+        // The wire type holds nothing that JSON cannot say, and a node id is 128 bytes at most.
+        let Ok(body) = serde_json::to_vec(probe) else { return };
+        let part = Part { counter: self.sealer.take_counters(1), index: 0, count: 0, raw_length: 0 };
+        self.sealer.seal(part, &body, &mut self.datagram);
+        if self.count(to, self.socket.try_send_to(&self.datagram, to)) {
+            self.counters.figures().probes += 1;
+        }
+    }
+
+    /// In as many datagrams as it takes, until one is not sent. `raw_length` as in [`Part`].
+    async fn message(&mut self, to: SocketAddr, bytes: &[u8], raw_length: u32) {
+        let bodies = bytes.chunks(self.sealer.room());
+        let Ok(count) = u16::try_from(bodies.len()) else {
+            self.counters.figures().send_failures += 1;
+            return;
+        };
+        let first = self.sealer.take_counters(count);
+        for (index, body) in (0..count).zip(bodies) {
+            let part = Part { counter: first + u64::from(index), index, count, raw_length };
+            self.sealer.seal(part, body, &mut self.datagram);
+            if !self.count(to, self.socket.send_to(&self.datagram, to).await) {
+                break;
+            }
+        }
+    }
+
+    /// Whether it was sent.
+    fn count(&self, to: SocketAddr, sent: io::Result<usize>) -> bool {
+        let mut figures = self.counters.figures();
+        match &sent {
+            Ok(length) => {
+                figures.datagrams_out += 1;
+                figures.bytes_out += *length as u64;
+            }
+            Err(error) => {
+                figures.send_failures += 1;
+                tracing::debug!(%to, %error, "gossip datagram not sent");
+            }
+        }
+        sent.is_ok()
     }
 }
 
 pub struct SealedSocket {
-    socket: Arc<UdpSocket>,
+    out: Outlet,
     me: Sender,
-    sealer: Sealer,
     opener: Opener,
     senders: Senders,
     codec: Codec,
-    answers: ProbeSender,
     probes: mpsc::Sender<Received>,
-    loss: Loss,
+    /// Datagrams lost on purpose, for tests and benches: so many of a thousand that arrive, by a fixed generator.
+    pub loss: (u64, Random),
     /// Handshakes of rounds, sent or not.
     begun: u64,
     counters: Arc<GossipCounters>,
     inbound: Box<[u8]>,
-    outbound: Vec<u8>,
 }
 
 impl SealedSocket {
     /// `probes` gets what others ask and answer; what finds no room there is as good as lost on the way.
     #[must_use]
-    pub fn new(
-        socket: Arc<UdpSocket>,
-        me: Sender,
-        sealer: Sealer,
-        opener: Opener,
-        codec: Codec,
-        probes: mpsc::Sender<Received>,
-        counters: Arc<GossipCounters>,
-    ) -> Self {
-        Self {
-            answers: ProbeSender::new(Arc::clone(&socket), sealer.clone(), Arc::clone(&counters)),
-            probes,
-            loss: Loss::new(0, 0),
-            begun: 0,
-            socket,
-            me,
-            sealer,
-            opener,
-            senders: Senders::default(),
-            codec,
-            counters,
-            // One byte more than is ever sent tells an oversize datagram from one of full size.
-            inbound: vec![0; MAX_DATAGRAM + 1].into(),
-            outbound: Vec::with_capacity(MAX_DATAGRAM),
-        }
-    }
-
-    /// For tests and benches.
-    #[must_use]
-    pub const fn losing(mut self, loss: Loss) -> Self {
-        self.loss = loss;
-        self
+    pub fn new(out: Outlet, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
+        // One byte more than is ever sent tells an oversize datagram from one of full size.
+        let inbound = vec![0; MAX_DATAGRAM + 1].into();
+        let (senders, loss, counters) = (Senders::default(), (0, Random::new(0)), Arc::clone(&out.counters));
+        Self { out, me, opener, senders, codec, probes, loss, begun: 0, counters, inbound }
     }
 
     fn is_left_out(&mut self, message: &ChitchatMessage) -> bool {
@@ -145,7 +152,7 @@ impl SealedSocket {
             }
         };
         if datagram.key > 0 {
-            GossipCounters::add(&self.counters.opened_with_old_key, 1);
+            self.counters.figures().opened_with_old_key += 1;
         }
         if datagram.part.is_probe() {
             self.senders.refuse_replay(&datagram, Instant::now()).inspect_err(note_twin)?;
@@ -167,7 +174,7 @@ impl SealedSocket {
     fn take_probe(&mut self, received: Received) {
         if let Probe::Ping { nonce, node } = &received.probe {
             if *node == self.me.node {
-                self.answers.send(received.from.address, &Probe::Pong { nonce: *nonce });
+                self.out.probe(received.from.address, &Probe::Pong { nonce: *nonce });
             }
             return;
         }
@@ -217,26 +224,10 @@ impl Socket for SealedSocket {
         if to == self.me.address || self.is_left_out(&message) {
             return Ok(());
         }
-        let room = self.sealer.room();
-        let (bytes, raw_length) = self.codec.encode(&message, room);
-        let Ok(count) = u16::try_from(bytes.len().div_ceil(room)) else {
-            GossipCounters::add(&self.counters.send_failures, 1);
-            return Ok(());
-        };
-        let first = self.sealer.take_counters(count);
-        for (index, body) in (0..count).zip(bytes.chunks(room)) {
-            let part = Part { counter: first + u64::from(index), index, count, raw_length };
-            self.sealer.seal(part, body, &mut self.outbound);
-            if let Err(error) = self.socket.send_to(&self.outbound, to).await {
-                GossipCounters::add(&self.counters.send_failures, 1);
-                tracing::debug!(%to, %error, "gossip datagram not sent");
-                break;
-            }
-            GossipCounters::add(&self.counters.datagrams_out, 1);
-            GossipCounters::add(&self.counters.bytes_out, self.outbound.len());
-        }
+        let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.room());
+        self.out.message(to, bytes, raw_length).await;
         if matches!(message, ChitchatMessage::Ack { .. }) {
-            GossipCounters::add(&self.counters.handshakes, 1);
+            self.counters.handshakes.fetch_add(1, Relaxed);
         }
         Ok(())
     }
@@ -244,38 +235,27 @@ impl Socket for SealedSocket {
     /// Never `Err`. Cancel-safe: between two waits everything is done at once.
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
         loop {
-            let (length, from) = match self.socket.recv_from(&mut self.inbound).await {
+            let (length, from) = match self.out.socket.recv_from(&mut self.inbound).await {
                 Ok(received) => received,
                 Err(error) => {
-                    GossipCounters::add(&self.counters.receive_failures, 1);
+                    self.counters.figures().receive_failures += 1;
                     tracing::debug!(%error, "gossip socket");
                     tokio::time::sleep(PAUSE_AFTER_ERROR).await;
                     continue;
                 }
             };
-            if self.loss.drops() {
+            let (in_1000, random) = &mut self.loss;
+            if random.in_1000(*in_1000) {
                 continue;
             }
-            GossipCounters::add(&self.counters.datagrams_in, 1);
-            GossipCounters::add(&self.counters.bytes_in, length);
+            self.counters.figures().datagrams_in += 1;
+            self.counters.figures().bytes_in += length as u64;
             match self.read(length) {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
                 Err(why) => self.refuse(why, from),
             }
         }
-    }
-}
-
-impl std::fmt::Debug for SealedSocket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SealedSocket").field("me", &self.me).finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for SealedTransport {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SealedTransport").finish_non_exhaustive()
     }
 }
 
@@ -294,7 +274,7 @@ mod tests {
         let (probes, _) = mpsc::channel(1);
         let opener = Opener::new(&cluster, &[[7; 32]]);
         let codec = Codec::new().unwrap();
-        (SealedSocket::new(Arc::new(udp), me, sealer, opener, codec, probes, Arc::default()), address)
+        (SealedSocket::new(Outlet::new(udp, sealer, Arc::default()), me, opener, codec, probes), address)
     }
 
     /// Of twelve handshakes that are begun, so many are sent.
@@ -305,9 +285,9 @@ mod tests {
         socket.counters.left_out.store(left_out, Relaxed);
         let mut sent = 0;
         for _ in 0..12 {
-            let before = socket.counters.datagrams_out.load(Relaxed);
+            let before = socket.counters.figures().datagrams_out;
             socket.send(to, syn(30)).await.unwrap();
-            sent += u64::from(socket.counters.datagrams_out.load(Relaxed) > before);
+            sent += u64::from(socket.counters.figures().datagrams_out > before);
         }
         sent
     }

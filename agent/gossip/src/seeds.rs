@@ -125,26 +125,12 @@ impl Seeder {
         loop {
             let begun = Instant::now();
             // Anew each time, so that a changed resolv.conf is seen.
-            match resolver() {
-                Ok(resolver) => {
-                    let mut addresses = BTreeSet::new();
-                    let mut all_failed = true;
-                    for seed in &self.seeds {
-                        match tokio::time::timeout(LOOKUP_TIMEOUT, look_up(&resolver, seed)).await {
-                            Ok(Ok(some)) => {
-                                all_failed = false;
-                                addresses.extend(some);
-                            }
-                            Ok(Err(error)) => self.failed(seed, &error),
-                            Err(_) => self.failed(seed, "no answer in time"),
-                        }
-                    }
-                    // While DNS is away the last answer is better than none.
-                    if !all_failed {
-                        found.send_replace(addresses.into_iter().take(MAX_ADDRESSES).collect());
-                    }
-                }
-                Err(error) => self.failed(&"the system's resolver", &error),
+            let resolver = resolver().inspect_err(|error| self.failed(&"the system's resolver", error));
+            // While DNS is away the last answer is better than none.
+            if let Ok(resolver) = resolver
+                && let Some(addresses) = self.look_up_all(&resolver).await
+            {
+                found.send_replace(addresses.into_iter().take(MAX_ADDRESSES).collect());
             }
             let nobody = found.borrow().is_empty();
             let pause = if nobody { self.refresh.min(LOOKUP_TIMEOUT) } else { self.refresh };
@@ -152,8 +138,21 @@ impl Seeder {
         }
     }
 
-    fn failed(&self, seed: &dyn std::fmt::Debug, why: &(impl std::fmt::Display + ?Sized)) {
-        GossipCounters::add(&self.counters.seed_lookup_failures, 1);
+    /// `None` when every one failed.
+    async fn look_up_all(&self, resolver: &TokioResolver) -> Option<BTreeSet<SocketAddr>> {
+        let mut addresses: Option<BTreeSet<SocketAddr>> = None;
+        for seed in &self.seeds {
+            match tokio::time::timeout(LOOKUP_TIMEOUT, look_up(resolver, seed)).await {
+                Ok(Ok(some)) => addresses.get_or_insert_default().extend(some),
+                Ok(Err(error)) => self.failed(seed, &error),
+                Err(_) => self.failed(seed, "no answer in time"),
+            }
+        }
+        addresses
+    }
+
+    fn failed(&self, seed: &dyn std::fmt::Debug, why: &str) {
+        self.counters.figures().seed_lookup_failures += 1;
         tracing::debug!(?seed, %why, "seed not found; it is looked up again later");
     }
 }

@@ -1,5 +1,3 @@
-use std::sync::atomic::Ordering::Relaxed;
-
 use mtxfleet_wire::ClusterName;
 use proptest::prelude::*;
 
@@ -176,7 +174,7 @@ fn the_sender_not_heard_for_longest_is_forgotten_first() {
     assert_eq!(line.senders.known.len(), MAX_SENDERS);
     assert_eq!(hear(&mut line, 1), Err(Refusal::Replayed), "still known");
     assert_eq!(hear(&mut line, 0), Ok(()), "forgotten, so its first counter is taken as new");
-    assert_eq!(line.counters.datagrams_in.load(Relaxed), 0, "this test bypasses the socket");
+    assert_eq!(line.counters.snapshot().datagrams_in, 0, "this test bypasses the socket");
 }
 
 /// So many cases of a property; `PROPTEST_CASES` overrides.
