@@ -1,16 +1,13 @@
 //! Whether Redis deletes keys when its memory is full.
 
-use std::time::Duration;
-
 use redis::aio::MultiplexedConnection;
 
-use super::{Problem, within};
+use super::{Link, Problem};
 
 /// The policy by which it deletes some; `None` where it refuses writes instead, has no bound on its memory, or does not let
 /// this agent see that.
-pub(super) async fn policy(connection: &mut MultiplexedConnection, limit: Duration) -> Result<Option<String>, Problem> {
-    let info = within(limit, redis::cmd("INFO").arg("memory").query_async::<String>(connection)).await;
-    match info {
+pub(super) async fn policy(link: &Link, connection: &mut MultiplexedConnection) -> Result<Option<String>, Problem> {
+    match link.ask::<String>(connection, redis::cmd("INFO").arg("memory")).await {
         Ok(info) => Ok(evicting(&info).map(str::to_owned)),
         Err(Problem::Redis(_)) => Ok(None),
         Err(problem) => Err(problem),

@@ -1,6 +1,7 @@
 //! The task that asks for leases: over a connection of its own, since `WAIT` blocks it, and nothing else may hold up a
 //! renewal.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
@@ -9,65 +10,50 @@ use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script};
 use tokio::sync::{mpsc, oneshot};
 
+use super::scripts::odd;
 use super::stats::add;
 use super::{Link, Problem, RegistryEvent, within};
 
 /// Asks come one at a time, with a release or two beside.
 const ASKS_WAITING: usize = 16;
 
+static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lease.lua")));
+
 #[derive(Debug)]
-pub(super) enum LeaseCommand {
+enum LeaseCommand {
     Ask(LeaseOrder),
     Flush(oneshot::Sender<()>),
 }
 
-pub(super) struct LeaseTask {
+struct LeaseTask {
     link: Link,
     /// Replicas that must have a lease before it counts; 0: none is waited for.
     replicas: u32,
-    script: Script,
-    commands: mpsc::Receiver<LeaseCommand>,
-    out: mpsc::Sender<RegistryEvent>,
     connection: Option<MultiplexedConnection>,
 }
 
 impl LeaseTask {
-    pub(super) fn new(
-        link: Link,
-        replicas: u32,
-        commands: mpsc::Receiver<LeaseCommand>,
-        out: mpsc::Sender<RegistryEvent>,
-    ) -> Self {
-        Self { link, replicas, script: Script::new(include_str!("lease.lua")), commands, out, connection: None }
-    }
-
-    pub(super) async fn run(mut self) {
-        while let Some(command) = self.commands.recv().await {
+    async fn run(mut self, mut commands: mpsc::Receiver<LeaseCommand>, out: mpsc::Sender<RegistryEvent>) {
+        while let Some(command) = commands.recv().await {
             match command {
-                LeaseCommand::Flush(done) => {
-                    let _ = done.send(());
-                }
+                LeaseCommand::Flush(done) => _ = done.send(()),
                 LeaseCommand::Ask(order) => {
-                    let limit = order.ttl / 3;
-                    let answer = match tokio::time::timeout(limit, self.ask(&order)).await {
-                        Ok(answer) => answer,
-                        Err(_) => Err(Problem::TimedOut(limit)),
-                    };
-                    let answer = answer.unwrap_or_else(|problem| {
-                        add(&self.link.stats.failures, 1);
-                        LeaseAnswer::Unreachable(problem.to_string())
-                    });
-                    if self
-                        .out
-                        .send(RegistryEvent::Lease { role: order.role, number: order.number, answer })
-                        .await
-                        .is_err()
-                    {
+                    let (role, number, answer) = (order.role, order.number, self.answer(&order).await);
+                    if out.send(RegistryEvent::Lease { role, number, answer }).await.is_err() {
                         return;
                     }
                 }
             }
         }
+    }
+
+    async fn answer(&mut self, order: &LeaseOrder) -> LeaseAnswer {
+        let limit = order.ttl / 3;
+        let answer = tokio::time::timeout(limit, self.ask(order)).await.unwrap_or(Err(Problem::TimedOut(limit)));
+        answer.unwrap_or_else(|problem| {
+            add(&self.link.stats.failures, 1);
+            LeaseAnswer::Unreachable(problem.to_string())
+        })
     }
 
     /// After a failure, whatever it was, the connection is given up: a new one may lead to another, better Redis.
@@ -95,7 +81,7 @@ impl LeaseTask {
             LeaseAsk::Renew { epoch } => ("renew", epoch),
             LeaseAsk::Release { epoch } => ("release", epoch),
         };
-        let mut call = self.script.key(keys.lease(order.role));
+        let mut call = LEASE.key(keys.lease(order.role));
         call.key(keys.term(order.role));
         call.arg(word).arg(order.node.as_str()).arg(order.run.to_string()).arg(number);
         call.arg(order.ttl.as_millis() as u64);
@@ -121,29 +107,29 @@ impl LeaseTask {
 
 fn understand(said: &[String]) -> RedisResult<LeaseAnswer> {
     let words: Vec<&str> = said.iter().map(String::as_str).collect();
-    let number = |text: &str| text.parse::<u64>().map_err(|_| super::scripts::odd("lease"));
+    let number = |text: &str| text.parse::<u64>().map_err(|_| odd("lease"));
     Ok(match words[..] {
         ["granted", epoch, wait] | ["granted", epoch, wait, "blind"] => {
             LeaseAnswer::Granted { epoch: number(epoch)?, wait: Duration::from_millis(number(wait)?) }
         }
         ["held", node, run, epoch, left] => {
-            let node = NodeId::new(node).map_err(|_| super::scripts::odd("lease"))?;
-            let run = run.parse().map_err(|_| super::scripts::odd("lease"))?;
+            let node = NodeId::new(node).map_err(|_| odd("lease"))?;
+            let run = run.parse().map_err(|_| odd("lease"))?;
             let by = LeaseHolder { node, token: Token { epoch: number(epoch)?, run } };
             // -1 would be a lease without an end, which the script never makes.
             LeaseAnswer::Held { by, left: Duration::from_millis(left.parse().unwrap_or(0)) }
         }
         ["lost"] => LeaseAnswer::Lost,
         ["released"] => LeaseAnswer::Released,
-        _ => return Err(super::scripts::odd("lease")),
+        _ => return Err(odd("lease")),
     })
 }
 
 /// Sends orders to the task; when it cannot keep up, they are answered at once.
 #[derive(Debug, Clone)]
 pub(super) struct LeaseDesk {
-    pub(super) commands: mpsc::Sender<LeaseCommand>,
-    pub(super) events: mpsc::Sender<RegistryEvent>,
+    commands: mpsc::Sender<LeaseCommand>,
+    events: mpsc::Sender<RegistryEvent>,
 }
 
 impl LeaseDesk {
@@ -164,6 +150,6 @@ impl LeaseDesk {
 /// Starts the task.
 pub(super) fn start(link: Link, replicas: u32, events: mpsc::Sender<RegistryEvent>) -> LeaseDesk {
     let (commands, queue) = mpsc::channel(ASKS_WAITING);
-    tokio::spawn(LeaseTask::new(link, replicas, queue, events.clone()).run());
+    tokio::spawn(LeaseTask { link, replicas, connection: None }.run(queue, events.clone()));
     LeaseDesk { commands, events }
 }

@@ -299,7 +299,6 @@ async fn a_drain_that_an_older_plan_wants_is_not_admitted() {
     let (first, _) = a.take(0).await;
     let (second, _) = a.take(first).await;
     let mut other = redis.connection().await;
-    let scripts = scripts::Scripts::new();
     let request = |plan| AdmitRequest {
         drain: DrainId::new("d").expect("id"),
         node: NodeId::new("b").expect("id"),
@@ -310,7 +309,7 @@ async fn a_drain_that_an_older_plan_wants_is_not_admitted() {
     };
     for wrong in [Token { epoch: first, run: RunId(1) }, Token { epoch: second, run: RunId(2) }] {
         let answer =
-            scripts.admit(&mut other, &keys(), &request(Some(wrong)), u64::MAX >> 11, false).await.expect("answers");
+            scripts::admit(&mut other, &keys(), &request(Some(wrong)), u64::MAX >> 11, false).await.expect("answers");
         assert_eq!(answer, scripts::Admitted::Superseded { epoch: second }, "{wrong}");
     }
     a.registry.admit(request(Some(Token { epoch: first, run: RunId(1) })));
@@ -324,7 +323,8 @@ async fn a_drain_that_an_older_plan_wants_is_not_admitted() {
     let refused = tokio::time::timeout(LIMIT, refused).await.expect("an answer");
     assert_eq!(refused, Admission::Refused(DrainRefusal::PlanSuperseded { epoch: second }));
     for right in [Some(Token { epoch: second, run: RunId(1) }), None] {
-        let answer = scripts.admit(&mut other, &keys(), &request(right), u64::MAX >> 11, false).await.expect("answers");
+        let answer =
+            scripts::admit(&mut other, &keys(), &request(right), u64::MAX >> 11, false).await.expect("answers");
         assert_eq!(answer, scripts::Admitted::Yes);
     }
 }

@@ -42,6 +42,8 @@ use mtxfleet_node::inventory::CameraFields;
 use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
 use mtxfleet_redis::{ConnectError, OpenError, Redis};
 use mtxfleet_wire::{ClusterName, DrainId, FleetEvent, NodeId, RegistryKeys, Role, Token, WorkerReport};
+use redis::FromRedisValue;
+use redis::aio::MultiplexedConnection;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// An event that could not be written for this long is dropped and counted: workers have had it by SSE.
@@ -52,6 +54,9 @@ const EVENTS_WAITING: usize = 1_000;
 
 /// Commands between two turns of the task. It takes them even while Redis is away, so they do not pile up.
 const COMMANDS_WAITING: usize = 1_024;
+
+/// Fields that one `HSCAN` walks over.
+const AT_ONCE: usize = 500;
 
 #[derive(Debug, Clone)]
 pub struct RegistrySettings {
@@ -137,15 +142,25 @@ impl Registry {
         let (projection, newest) = watch::channel(None);
 
         let workers = RecordsInRedis::new(link.clone());
-        tokio::spawn(reports::run(link.clone(), events.clone()));
+        spawn_while_heard(&events, reports::run(link.clone(), events.clone()));
         if settings.cameras {
-            tokio::spawn(cameras::run(link.clone(), events.clone()));
+            spawn_while_heard(&events, cameras::run(link.clone(), events.clone()));
         }
         let leases = lease::start(link.clone(), settings.wait_replicas, events.clone());
         let task = task::Task::new(link, settings.event_log_length, command_queue, newest, events.clone());
         tokio::spawn(task.run());
         Ok((RegistryHandle { commands, projection, leases, events, workers, stats }, receiver))
     }
+}
+
+fn spawn_while_heard(events: &mpsc::Sender<RegistryEvent>, task: impl Future<Output = ()> + Send + 'static) {
+    let events = events.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            () = task => {}
+            () = events.closed() => {}
+        }
+    });
 }
 
 /// Gives orders to the registry. No call waits; answers come as [`RegistryEvent`]s.
@@ -272,13 +287,39 @@ impl Link {
     }
 
     /// To the server that has the fleet's keys. Time limits are put around each command (see `within`).
-    async fn connect(&self) -> Result<redis::aio::MultiplexedConnection, Problem> {
+    async fn connect(&self) -> Result<MultiplexedConnection, Problem> {
         Ok(self.redis.connect(&self.keys.nodes(), self.timeout).await?)
     }
 
+    async fn ask<T: FromRedisValue>(
+        &self,
+        connection: &mut MultiplexedConnection,
+        command: &redis::Cmd,
+    ) -> Result<T, Problem> {
+        within(self.timeout, command.query_async(connection)).await
+    }
+
+    /// Hands the fields of a hash to `take` in parts, for as long as that wants more.
+    async fn scan(
+        &self,
+        connection: &mut MultiplexedConnection,
+        key: &str,
+        mut take: impl FnMut(Vec<(String, String)>) -> bool,
+    ) -> Result<(), Problem> {
+        let mut cursor = 0_u64;
+        loop {
+            let (next, fields) =
+                self.ask(connection, redis::cmd("HSCAN").arg(key).arg(cursor).arg("COUNT").arg(AT_ONCE)).await?;
+            cursor = next;
+            if !take(fields) || cursor == 0 {
+                return Ok(());
+            }
+        }
+    }
+
     /// Redis's clock, in milliseconds since 1970.
-    async fn redis_now(&self, connection: &mut redis::aio::MultiplexedConnection) -> Result<u64, Problem> {
-        let (seconds, micros): (u64, u64) = within(self.timeout, redis::cmd("TIME").query_async(connection)).await?;
+    async fn redis_now(&self, connection: &mut MultiplexedConnection) -> Result<u64, Problem> {
+        let (seconds, micros): (u64, u64) = self.ask(connection, &redis::cmd("TIME")).await?;
         Ok(seconds * 1_000 + micros / 1_000)
     }
 }

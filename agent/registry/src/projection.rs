@@ -1,105 +1,86 @@
 //! What changed between the projection that Redis holds and the one it should hold. Pure.
 
-use std::collections::HashMap;
-use std::hash::Hash;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use mtxfleet_node::effect::Projection;
-use mtxfleet_wire::{LegId, LegRecord, NodeId, NodeRecord, StreamName, StreamRecord};
+use mtxfleet_wire::{LegRecord, NodeRecord, StreamRecord};
 
-/// What Redis took last.
+/// What Redis took last; records by their names.
 #[derive(Debug, Default)]
 pub(super) struct Written {
+    /// The projection that Redis holds.
+    pub held: Option<Arc<Projection>>,
     /// The node record, as written; empty before the first.
     pub node: String,
-    streams: HashMap<StreamName, StreamRecord>,
+    streams: HashMap<String, StreamRecord>,
     /// The list that `streams` is the whole of, so that the same one is not compared each second.
     all_of: Option<Arc<[StreamRecord]>>,
-    legs: HashMap<LegId, LegRecord>,
-    offline: HashMap<NodeId, NodeRecord>,
+    legs: HashMap<String, LegRecord>,
+    offline: HashMap<String, NodeRecord>,
 }
 
 /// What to send. Borrows from the projection.
-#[derive(Debug)]
 pub(super) struct Delta<'a> {
     pub node: String,
-    pub set_streams: Vec<&'a StreamRecord>,
-    pub remove_streams: Vec<StreamName>,
-    pub set_legs: Vec<&'a LegRecord>,
-    pub remove_legs: Vec<LegId>,
-    pub offline: Vec<&'a NodeRecord>,
+    pub streams: Changes<'a, StreamRecord>,
+    pub legs: Changes<'a, LegRecord>,
+    /// Nobody removes these records.
+    pub offline: Changes<'a, NodeRecord>,
 }
 
-impl Delta<'_> {
-    fn is_empty(&self, written: &Written) -> bool {
-        self.node == written.node
-            && self.set_streams.is_empty()
-            && self.remove_streams.is_empty()
-            && self.set_legs.is_empty()
-            && self.remove_legs.is_empty()
-            && self.offline.is_empty()
-    }
+/// Of records of one kind.
+pub(super) struct Changes<'a, R> {
+    pub set: Vec<(&'a str, &'a R)>,
+    pub remove: Vec<String>,
 }
 
 impl Written {
     /// `None` when Redis holds it already.
-    ///
-    /// # Errors
-    /// When the node record cannot be put as JSON (a load figure that is not a number).
-    pub(super) fn delta<'a>(&self, wanted: &'a Projection) -> Result<Option<Delta<'a>>, serde_json::Error> {
-        let is_same = self.all_of.as_ref().is_some_and(|streams| Arc::ptr_eq(streams, &wanted.streams));
-        let streams: &[StreamRecord] = &wanted.streams;
-        let delta = Delta {
-            node: serde_json::to_string(&wanted.node)?,
-            set_streams: if is_same { Vec::new() } else { changed(&self.streams, streams, |s| &s.stream) },
-            remove_streams: if is_same { Vec::new() } else { vanished(&self.streams, streams, |s| &s.stream) },
-            set_legs: changed(&self.legs, &wanted.legs, |l| &l.leg),
-            remove_legs: vanished(&self.legs, &wanted.legs, |l| &l.leg),
-            offline: changed(&self.offline, &wanted.offline, |n| &n.node),
+    pub(super) fn delta<'a>(&self, wanted: &'a Projection) -> Option<Delta<'a>> {
+        let node = json(&wanted.node);
+        let streams = match &self.all_of {
+            Some(streams) if Arc::ptr_eq(streams, &wanted.streams) => Changes { set: Vec::new(), remove: Vec::new() },
+            _ => Changes::between(&self.streams, &wanted.streams, |record| record.stream.as_str()),
         };
-        Ok(if delta.is_empty(self) { None } else { Some(delta) })
+        let legs = Changes::between(&self.legs, &wanted.legs, |record| record.leg.as_str());
+        let offline = Changes::between(&self.offline, &wanted.offline, |record| record.node.as_str());
+        let is_held = node == self.node && streams.is_empty() && legs.is_empty() && offline.set.is_empty();
+        (!is_held).then_some(Delta { node, streams, legs, offline })
     }
 
-    /// Redis took `wanted`, all but the streams in `kept_by_others`, which will be offered again.
-    pub(super) fn took(&mut self, wanted: &Projection, node: String, kept_by_others: &[String]) {
-        self.node = node;
-        if self.all_of.as_ref().is_none_or(|streams| !Arc::ptr_eq(streams, &wanted.streams)) {
-            update(&mut self.streams, &wanted.streams, |s| &s.stream);
-            self.streams.retain(|name, _| !kept_by_others.iter().any(|kept| kept == name.as_str()));
-            self.all_of = kept_by_others.is_empty().then(|| Arc::clone(&wanted.streams));
+    /// Redis took the `delta` of `wanted`, all but the streams in `kept_by_others`, which will be offered again.
+    pub(super) fn took(&mut self, wanted: &Arc<Projection>, delta: Delta<'_>, kept_by_others: &[String]) {
+        (self.held, self.node) = (Some(Arc::clone(wanted)), delta.node);
+        delta.streams.apply(&mut self.streams);
+        kept_by_others.iter().for_each(|name| _ = self.streams.remove(name));
+        self.all_of = kept_by_others.is_empty().then(|| Arc::clone(&wanted.streams));
+        delta.legs.apply(&mut self.legs);
+        delta.offline.apply(&mut self.offline);
+    }
+}
+
+impl<'a, R: Clone + PartialEq> Changes<'a, R> {
+    fn between(old: &HashMap<String, R>, new: &'a [R], name: fn(&R) -> &str) -> Self {
+        let wanted: HashSet<&str> = new.iter().map(name).collect();
+        let named = new.iter().map(|record| (name(record), record));
+        Self {
+            set: named.filter(|(name, record)| old.get(*name) != Some(*record)).collect(),
+            remove: old.keys().filter(|name| !wanted.contains(name.as_str())).cloned().collect(),
         }
-        update(&mut self.legs, &wanted.legs, |l| &l.leg);
-        update(&mut self.offline, &wanted.offline, |n| &n.node);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.set.is_empty() && self.remove.is_empty()
+    }
+
+    fn apply(self, old: &mut HashMap<String, R>) {
+        self.remove.iter().for_each(|name| _ = old.remove(name));
+        old.extend(self.set.into_iter().map(|(name, record)| (name.to_owned(), record.clone())));
     }
 }
 
-fn changed<'a, K: Hash + Eq + 'a, V: PartialEq>(
-    old: &HashMap<K, V>,
-    new: &'a [V],
-    key: impl Fn(&'a V) -> &'a K,
-) -> Vec<&'a V> {
-    new.iter().filter(|value| old.get(key(value)) != Some(*value)).collect()
-}
-
-fn vanished<'a, K: Hash + Eq + Clone + 'a, V>(
-    old: &HashMap<K, V>,
-    new: &'a [V],
-    key: impl Fn(&'a V) -> &'a K,
-) -> Vec<K> {
-    let wanted: std::collections::HashSet<&K> = new.iter().map(key).collect();
-    old.keys().filter(|name| !wanted.contains(name)).cloned().collect()
-}
-
-/// Makes `old` equal to `new`, touching only what differs.
-fn update<'a, K: Hash + Eq + Clone + 'a, V: Clone + PartialEq>(
-    old: &mut HashMap<K, V>,
-    new: &'a [V],
-    key: impl Fn(&'a V) -> &'a K,
-) {
-    for name in vanished(old, new, &key) {
-        old.remove(&name);
-    }
-    for value in changed(old, new, &key) {
-        old.insert(key(value).clone(), value.clone());
-    }
+pub(super) fn json(record: &impl serde::Serialize) -> String {
+    serde_json::to_string(record)
+        .expect("records have names for keys, and a figure that is no number is written as null")
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mtxfleet_wire::WorkerReport;
-use redis::aio::MultiplexedConnection;
 use redis::streams::StreamReadReply;
 use tokio::sync::mpsc;
 
@@ -20,15 +19,9 @@ pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {
     let mut last = None;
     let mut backoff = Backoff::new();
     loop {
-        tokio::select! {
-            // The task that reports reachability says what is wrong; saying it here too would say it twice.
-            _ = follow(&link, &events, &mut last, &mut backoff) => {}
-            () = events.closed() => return,
-        }
-        tokio::select! {
-            () = tokio::time::sleep(backoff.pause()) => {}
-            () = events.closed() => return,
-        }
+        // The task that reports reachability says what is wrong; saying it here too would say it twice.
+        let _ = follow(&link, &events, &mut last, &mut backoff).await;
+        tokio::time::sleep(backoff.pause()).await;
     }
 }
 
@@ -51,7 +44,10 @@ async fn follow(
     let key = link.keys.worker_reports();
     loop {
         let (ms, sequence) = last.unwrap_or(start);
-        let reply = read(link, &mut connection, &key, &format!("{ms}-{sequence}")).await?;
+        let mut read = redis::cmd("XREAD");
+        read.arg("COUNT").arg(64).arg("BLOCK").arg(BLOCK.as_millis() as u64);
+        read.arg("STREAMS").arg(&key).arg(format!("{ms}-{sequence}"));
+        let reply: Option<StreamReadReply> = within(BLOCK + link.timeout, read.query_async(&mut connection)).await?;
         for entry in reply.into_iter().flat_map(|reply| reply.keys).flat_map(|stream| stream.ids) {
             *last = position(&entry.id).or(*last);
             let text: Option<String> = entry.get("report");
@@ -64,17 +60,6 @@ async fn follow(
             }
         }
     }
-}
-
-async fn read(
-    link: &Link,
-    connection: &mut MultiplexedConnection,
-    key: &str,
-    after: &str,
-) -> Result<Option<StreamReadReply>, Problem> {
-    let mut command = redis::cmd("XREAD");
-    command.arg("COUNT").arg(64).arg("BLOCK").arg(BLOCK.as_millis() as u64).arg("STREAMS").arg(key).arg(after);
-    within(BLOCK + link.timeout, command.query_async(connection)).await
 }
 
 fn position(id: &str) -> Option<Position> {

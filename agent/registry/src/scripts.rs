@@ -1,14 +1,15 @@
 //! The Lua scripts and how they are called. Redis runs each as one step.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
 use mtxfleet_wire::{CHECKPOINT_KEPT, NodeId, RegistryKeys, SCHEMA};
 use redis::aio::MultiplexedConnection;
-use redis::{RedisResult, Script};
+use redis::{RedisResult, Script, ScriptInvocation};
 
 use super::AdmitRequest;
-use super::projection::Delta;
+use super::projection::{Delta, json};
 
 /// When an admitted drain of a node that no longer serves is forgotten. Long after the slowest agent has heard by
 /// gossip that the node does not serve.
@@ -21,12 +22,9 @@ const DECISIONS_KEPT: u64 = 1_000;
 /// leave a ghost for every instance they ever had, and a node that died while Redis was away would seem to live.
 pub(super) const GHOST_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
-#[derive(Debug)]
-pub(super) struct Scripts {
-    project: Script,
-    admit: Script,
-    fenced: Script,
-}
+static PROJECT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("project.lua")));
+static ADMIT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("admit.lua")));
+static FENCED: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("fenced.lua")));
 
 /// How a delta is to be applied.
 #[derive(Debug, Clone, Copy)]
@@ -69,123 +67,94 @@ pub(super) enum Admitted {
     Emptied,
 }
 
-impl Scripts {
-    pub(super) fn new() -> Self {
-        Self {
-            project: Script::new(include_str!("project.lua")),
-            admit: Script::new(include_str!("admit.lua")),
-            fenced: Script::new(include_str!("fenced.lua")),
-        }
-    }
-
-    pub(super) async fn project(
-        &self,
-        connection: &mut MultiplexedConnection,
-        keys: &RegistryKeys,
-        node: &NodeId,
-        delta: &Delta<'_>,
-        manner: Manner<'_>,
-    ) -> RedisResult<Projected> {
-        let mut call = self.project.prepare_invoke();
-        call.key(keys.schema()).key(keys.nodes()).key(keys.streams()).key(keys.legs());
-        call.key(keys.drains_under_way()).key(keys.workers()).key(keys.emptied());
-        call.arg(SCHEMA).arg(GHOST_AFTER.as_millis() as u64).arg(node.as_str()).arg(manner.expected);
-        call.arg(u8::from(manner.full)).arg(u8::from(manner.release)).arg(u8::from(manner.recorded));
-        call.arg(CHECKPOINT_KEPT.as_millis() as u64).arg(&delta.node);
-        call.arg(delta.set_streams.len());
-        for stream in &delta.set_streams {
-            call.arg(stream.stream.as_str()).arg(json(stream)?);
-        }
-        call.arg(delta.remove_streams.len());
-        for name in &delta.remove_streams {
-            call.arg(name.as_str());
-        }
-        call.arg(delta.set_legs.len());
-        for leg in &delta.set_legs {
-            call.arg(leg.leg.as_str()).arg(json(leg)?);
-        }
-        call.arg(delta.remove_legs.len());
-        for leg in &delta.remove_legs {
-            call.arg(leg.as_str());
-        }
-        call.arg(delta.offline.len());
-        for peer in &delta.offline {
-            call.arg(peer.node.as_str()).arg(json(peer)?);
-        }
-        let answer: Vec<String> = call.invoke_async(connection).await?;
-        let number = |at: usize| answer.get(at).and_then(|text| text.parse().ok()).unwrap_or(0);
-        match answer.first().map(String::as_str) {
-            Some("ok") => Ok(Projected::Ok {
-                highest_schema: number(1),
-                unreadable: number(2),
-                emptied: number(3) == 1,
-                kept_by_others: answer.into_iter().skip(4).collect(),
-            }),
-            Some("resync") => Ok(Projected::Resync),
-            _ => Err(odd("projection")),
-        }
-    }
-
-    /// `not_after`: Redis's own clock in milliseconds since 1970, after which nobody waits for the answer. `recorded` as in
-    /// [`Manner`].
-    pub(super) async fn admit(
-        &self,
-        connection: &mut MultiplexedConnection,
-        keys: &RegistryKeys,
-        request: &AdmitRequest,
-        not_after: u64,
-        recorded: bool,
-    ) -> RedisResult<Admitted> {
-        let mut call = self.admit.key(keys.drains_under_way());
-        call.key(keys.term(request.role)).key(keys.nodes());
-        call.arg(request.node.as_str()).arg(request.drain.as_str()).arg(request.role.as_str());
-        call.arg(request.minimum).arg(not_after).arg(FORGET_AFTER.as_millis() as u64);
-        match request.plan {
-            Some(token) => call.arg(token.epoch).arg(token.run.to_string()),
-            None => call.arg("").arg(""),
-        };
-        call.arg(u8::from(recorded));
-        for node in &request.serving {
-            call.arg(node.as_str());
-        }
-        let answer: Vec<String> = call.invoke_async(connection).await?;
-        match answer.first().map(String::as_str) {
-            Some("admitted") => Ok(Admitted::Yes),
-            Some("below") => {
-                Ok(Admitted::Below { left: answer.get(1).and_then(|n| n.parse().ok()).unwrap_or_default() })
-            }
-            Some("late") => Ok(Admitted::Late),
-            Some("emptied") => Ok(Admitted::Emptied),
-            Some("superseded") => Ok(Admitted::Superseded { epoch: epoch(&answer) }),
-            _ => Err(odd("admission")),
-        }
-    }
-
-    pub(super) async fn write_fenced(
-        &self,
-        connection: &mut MultiplexedConnection,
-        keys: &RegistryKeys,
-        order: &FencedWrites,
-    ) -> RedisResult<FencedAnswer> {
-        let mut call = self.fenced.key(keys.term(order.role));
-        call.key(keys.table("decisions")).arg(order.token.epoch).arg(order.token.run.to_string());
-        call.arg(DECISIONS_KEPT).arg(order.decision.as_deref().unwrap_or_default());
-        let answer: Vec<String> = call.invoke_async(connection).await?;
-        match answer.first().map(String::as_str) {
-            Some("written") => Ok(FencedAnswer::Written),
-            Some("superseded") => Ok(FencedAnswer::Superseded { epoch: epoch(&answer) }),
-            _ => Err(odd("fenced write")),
-        }
+pub(super) async fn project(
+    connection: &mut MultiplexedConnection,
+    keys: &RegistryKeys,
+    node: &NodeId,
+    delta: &Delta<'_>,
+    manner: Manner<'_>,
+) -> RedisResult<Projected> {
+    let mut call = PROJECT.prepare_invoke();
+    call.key(keys.schema()).key(keys.nodes()).key(keys.streams()).key(keys.legs());
+    call.key(keys.drains_under_way()).key(keys.workers()).key(keys.emptied());
+    call.arg(SCHEMA).arg(GHOST_AFTER.as_millis() as u64).arg(node.as_str()).arg(manner.expected);
+    call.arg(u8::from(manner.full)).arg(u8::from(manner.release)).arg(u8::from(manner.recorded));
+    call.arg(CHECKPOINT_KEPT.as_millis() as u64).arg(&delta.node);
+    add_records(&mut call, &delta.streams.set);
+    call.arg(delta.streams.remove.len()).arg(&delta.streams.remove);
+    add_records(&mut call, &delta.legs.set);
+    call.arg(delta.legs.remove.len()).arg(&delta.legs.remove);
+    add_records(&mut call, &delta.offline.set);
+    let answer: Vec<String> = call.invoke_async(connection).await?;
+    match answer.first().map(String::as_str) {
+        Some("ok") => Ok(Projected::Ok {
+            highest_schema: number(&answer, 1),
+            unreadable: number(&answer, 2),
+            emptied: number(&answer, 3) == 1,
+            kept_by_others: answer.into_iter().skip(4).collect(),
+        }),
+        Some("resync") => Ok(Projected::Resync),
+        _ => Err(odd("projection")),
     }
 }
 
-fn epoch(answer: &[String]) -> u64 {
-    answer.get(1).and_then(|text| text.parse().ok()).unwrap_or_default()
+/// `not_after`: Redis's own clock in milliseconds since 1970, after which nobody waits for the answer. `recorded` as in
+/// [`Manner`].
+pub(super) async fn admit(
+    connection: &mut MultiplexedConnection,
+    keys: &RegistryKeys,
+    request: &AdmitRequest,
+    not_after: u64,
+    recorded: bool,
+) -> RedisResult<Admitted> {
+    let mut call = ADMIT.key(keys.drains_under_way());
+    call.key(keys.term(request.role)).key(keys.nodes());
+    call.arg(request.node.as_str()).arg(request.drain.as_str()).arg(request.role.as_str());
+    call.arg(request.minimum).arg(not_after).arg(FORGET_AFTER.as_millis() as u64);
+    match request.plan {
+        Some(token) => call.arg(token.epoch).arg(token.run.to_string()),
+        None => call.arg("").arg(""),
+    };
+    call.arg(u8::from(recorded));
+    for node in &request.serving {
+        call.arg(node.as_str());
+    }
+    let answer: Vec<String> = call.invoke_async(connection).await?;
+    match answer.first().map(String::as_str) {
+        Some("admitted") => Ok(Admitted::Yes),
+        Some("below") => Ok(Admitted::Below { left: number(&answer, 1) as u32 }),
+        Some("late") => Ok(Admitted::Late),
+        Some("emptied") => Ok(Admitted::Emptied),
+        Some("superseded") => Ok(Admitted::Superseded { epoch: number(&answer, 1) }),
+        _ => Err(odd("admission")),
+    }
 }
 
-fn json(record: &impl serde::Serialize) -> RedisResult<String> {
-    serde_json::to_string(record)
-        .map_err(|error| (redis::ErrorKind::Client, "a record cannot be put as JSON", error.to_string()).into())
+pub(super) async fn write_fenced(
+    connection: &mut MultiplexedConnection,
+    keys: &RegistryKeys,
+    order: &FencedWrites,
+) -> RedisResult<FencedAnswer> {
+    let mut call = FENCED.key(keys.term(order.role));
+    call.key(keys.table("decisions")).arg(order.token.epoch).arg(order.token.run.to_string());
+    call.arg(DECISIONS_KEPT).arg(order.decision.as_deref().unwrap_or_default());
+    let answer: Vec<String> = call.invoke_async(connection).await?;
+    match answer.first().map(String::as_str) {
+        Some("written") => Ok(FencedAnswer::Written),
+        Some("superseded") => Ok(FencedAnswer::Superseded { epoch: number(&answer, 1) }),
+        _ => Err(odd("fenced write")),
+    }
+}
+
+fn add_records(call: &mut ScriptInvocation<'_>, records: &[(&str, &impl serde::Serialize)]) {
+    call.arg(records.len());
+    for (name, record) in records {
+        call.arg(*name).arg(json(record));
+    }
+}
+
+fn number(answer: &[String], at: usize) -> u64 {
+    answer.get(at).and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
 pub(super) fn odd(script: &'static str) -> redis::RedisError {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::eviction;
 use super::projection::Written;
-use super::scripts::{Admitted, GHOST_AFTER, Manner, Projected, Scripts};
+use super::scripts::{self, Admitted, GHOST_AFTER, Manner, Projected};
 use super::stats::add;
 use super::{
     AdmitRequest, Backoff, Command, EVENT_KEPT, EVENTS_WAITING, Link, Problem, QueuedEvent, RegistryEvent, Seed, within,
@@ -40,7 +40,6 @@ const DRAIN_RECORDS: usize = 1_000;
 
 pub(super) struct Task {
     link: Link,
-    scripts: Scripts,
     event_log_length: usize,
     commands: mpsc::Receiver<Command>,
     newest: watch::Receiver<Option<Arc<Projection>>>,
@@ -53,8 +52,6 @@ pub(super) struct Task {
     /// Why it is away, as last warned of; empty while it is there.
     told: String,
 
-    /// The projection that Redis holds.
-    held: Option<Arc<Projection>>,
     written: Written,
     events: VecDeque<QueuedEvent>,
     flushes: Vec<oneshot::Sender<()>>,
@@ -106,7 +103,6 @@ impl Task {
     ) -> Self {
         Self {
             link,
-            scripts: Scripts::new(),
             event_log_length,
             commands,
             newest,
@@ -115,7 +111,6 @@ impl Task {
             backoff: Backoff::new(),
             said: None,
             told: String::new(),
-            held: None,
             written: Written::default(),
             events: VecDeque::new(),
             flushes: Vec::new(),
@@ -149,7 +144,10 @@ impl Task {
 
     async fn order(&mut self, command: Command) {
         match command {
-            Command::Admit(request) => self.admit(request).await,
+            Command::Admit(request) => {
+                let answer = self.admit(&request).await;
+                let _ = self.out.send(RegistryEvent::Admission { drain: request.drain, answer }).await;
+            }
             Command::Release(node) => {
                 self.admitted = false;
                 self.release = Some(node);
@@ -172,10 +170,7 @@ impl Task {
         let result = match &mut self.state {
             State::Down { .. } => self.connect().await,
             State::Up(up) if up.seeds_due <= now => self.read_seeds().await,
-            State::Up(up) => {
-                let ping = redis::cmd("PING");
-                within(self.link.timeout, ping.query_async::<String>(&mut up.connection)).await.map(|_| ())
-            }
+            State::Up(up) => self.link.ask(&mut up.connection, &redis::cmd("PING")).await,
         };
         self.settle(result).await;
     }
@@ -184,14 +179,13 @@ impl Task {
         self.forget_old_events();
         let mut connection = self.link.connect().await?;
         let clock = (self.link.redis_now(&mut connection).await?, Instant::now());
-        let evicts = eviction::policy(&mut connection, self.link.timeout).await?;
+        let evicts = eviction::policy(&self.link, &mut connection).await?;
         if evicts != self.evicts {
             eviction::warn(evicts.as_deref());
             self.evicts = evicts;
         }
         add(&self.link.stats.connections, 1);
         self.written = Written::default();
-        self.held = None;
         let now = Instant::now();
         self.state =
             State::Up(Up { connection, clock, fresh: true, written_whole: now, answered: now, seeds_due: now });
@@ -223,7 +217,7 @@ impl Task {
     /// The newest projection, unless Redis holds it.
     fn not_held(&self) -> Option<Arc<Projection>> {
         let newest = self.newest.borrow();
-        let held = matches!((&*newest, &self.held), (Some(newest), Some(held)) if Arc::ptr_eq(newest, held));
+        let held = matches!((&*newest, &self.written.held), (Some(newest), Some(held)) if Arc::ptr_eq(newest, held));
         newest.as_ref().filter(|_| !held).map(Arc::clone)
     }
 
@@ -235,24 +229,16 @@ impl Task {
     async fn project(&mut self, wanted: &Arc<Projection>) -> Result<(), Problem> {
         let recorded = self.has_record();
         let State::Up(up) = &mut self.state else { return Ok(()) };
-        let delta = match self.written.delta(wanted) {
-            Ok(Some(delta)) => delta,
-            Ok(None) => {
-                self.held = Some(Arc::clone(wanted));
-                return Ok(());
-            }
-            Err(error) => {
-                tracing::error!(%error, "the projection cannot be put as JSON and is not written");
-                self.held = Some(Arc::clone(wanted));
-                return Ok(());
-            }
+        let Some(delta) = self.written.delta(wanted) else {
+            self.written.held = Some(Arc::clone(wanted));
+            return Ok(());
         };
         // A node in service that was not admitted has no drain: a place in its name is from before it lost its disk,
         // or from an admission whose answer never came.
         let release = up.fresh && !self.admitted && wanted.node.state == NodeState::Active;
         let manner = Manner { expected: &self.written.node, full: up.fresh, release, recorded };
         let node = &wanted.node.node;
-        let call = self.scripts.project(&mut up.connection, &self.link.keys, node, &delta, manner);
+        let call = scripts::project(&mut up.connection, &self.link.keys, node, &delta, manner);
         let asked = Instant::now();
         let projected = within(self.link.timeout, call).await?;
         self.link.stats.answered_after(asked.elapsed());
@@ -279,9 +265,7 @@ impl Task {
                 if std::mem::take(&mut up.fresh) {
                     up.written_whole = Instant::now();
                 }
-                let node_json = delta.node;
-                self.written.took(wanted, node_json, &kept_by_others);
-                self.held = Some(Arc::clone(wanted));
+                self.written.took(wanted, delta, &kept_by_others);
             }
         }
         Ok(())
@@ -292,14 +276,12 @@ impl Task {
             up.fresh = true;
         }
         self.written = Written::default();
-        self.held = None;
     }
 
     async fn free(&mut self, node: &NodeId) -> Result<(), Problem> {
         let State::Up(up) = &mut self.state else { return Ok(()) };
-        let mut command = redis::cmd("HDEL");
-        command.arg(self.link.keys.drains_under_way()).arg(node.as_str());
-        within(self.link.timeout, command.query_async::<()>(&mut up.connection)).await?;
+        let places = self.link.keys.drains_under_way();
+        self.link.ask::<()>(&mut up.connection, redis::cmd("HDEL").arg(places).arg(node.as_str())).await?;
         self.release = None;
         Ok(())
     }
@@ -343,32 +325,22 @@ impl Task {
         Ok(())
     }
 
-    /// Whatever has been known for a moment decides: an answer to a connection attempt that is due now is one.
-    async fn connect_if_due(&mut self) {
-        if let State::Down { retry, .. } = &self.state
-            && *retry <= Instant::now()
-        {
+    async fn admit(&mut self, request: &AdmitRequest) -> Admission {
+        // Whatever has been known for a moment decides: an answer to a connection attempt that is due now is one.
+        if matches!(&self.state, State::Down { retry, .. } if *retry <= Instant::now()) {
             self.due().await;
         }
-    }
-
-    async fn admit(&mut self, request: AdmitRequest) {
-        self.connect_if_due().await;
         let recorded = self.has_record();
         let result = match &mut self.state {
-            State::Down { why, .. } => {
-                let answer = Admission::Unreachable(why.clone());
-                let _ = self.out.send(RegistryEvent::Admission { drain: request.drain, answer }).await;
-                return;
-            }
+            State::Down { why, .. } => return Admission::Unreachable(why.clone()),
             State::Up(_) if self.emptied.is_some_and(|at| at.elapsed() < DRAINS_KNOWN_AFTER) => Ok(Admitted::Emptied),
             State::Up(up) => {
                 let not_after = up.redis_ms() + self.link.timeout.as_millis() as u64;
-                let call = self.scripts.admit(&mut up.connection, &self.link.keys, &request, not_after, recorded);
+                let call = scripts::admit(&mut up.connection, &self.link.keys, request, not_after, recorded);
                 within(self.link.timeout, call).await
             }
         };
-        let answer = match result {
+        match result {
             Ok(Admitted::Yes) => {
                 self.admitted = true;
                 self.release = None;
@@ -386,33 +358,24 @@ impl Task {
                 }
                 Admission::Unreachable("Redis was emptied, and with it which drains are under way".to_owned())
             }
-            Ok(Admitted::Late) => {
-                let problem = Problem::Late;
-                let text = problem.to_string();
-                self.settle(Err(problem)).await;
-                Admission::Unreachable(text)
-            }
-            Err(problem) => {
-                let text = problem.to_string();
-                self.settle(Err(problem)).await;
-                Admission::Unreachable(text)
-            }
-        };
-        let _ = self.out.send(RegistryEvent::Admission { drain: request.drain, answer }).await;
+            Ok(Admitted::Late) => Admission::Unreachable(self.give_up(Problem::Late).await),
+            Err(problem) => Admission::Unreachable(self.give_up(problem).await),
+        }
     }
 
     async fn write_fenced(&mut self, writes: FencedWrites) {
-        let result = match &mut self.state {
-            State::Down { why, .. } => Err(why.clone()),
+        let answer = match &mut self.state {
+            State::Down { why, .. } => FencedAnswer::Unreachable(why.clone()),
             State::Up(up) => {
-                let call = self.scripts.write_fenced(&mut up.connection, &self.link.keys, &writes);
+                let call = scripts::write_fenced(&mut up.connection, &self.link.keys, &writes);
                 let written = within(self.link.timeout, call).await;
-                let said = written.as_ref().map(Clone::clone).map_err(ToString::to_string);
-                self.settle(written.map(|_| ())).await;
-                said
+                up.answered = Instant::now();
+                match written {
+                    Ok(answer) => answer,
+                    Err(problem) => FencedAnswer::Unreachable(self.give_up(problem).await),
+                }
             }
         };
-        let answer = result.unwrap_or_else(FencedAnswer::Unreachable);
         if let FencedAnswer::Superseded { epoch } = answer {
             tracing::warn!(role = %writes.role, own = writes.token.epoch, latest = epoch, "not written: the term is over");
         }
@@ -421,9 +384,9 @@ impl Task {
 
     async fn read_seeds(&mut self) -> Result<(), Problem> {
         let State::Up(up) = &mut self.state else { return Ok(()) };
-        let mut command = redis::cmd("HGETALL");
-        command.arg(self.link.keys.nodes());
-        let records: Vec<(String, String)> = within(self.link.timeout, command.query_async(&mut up.connection)).await?;
+        let nodes = self.link.keys.nodes();
+        let records: Vec<(String, String)> =
+            self.link.ask(&mut up.connection, redis::cmd("HGETALL").arg(nodes)).await?;
         up.seeds_due = Instant::now() + SEEDS_EVERY;
         if up.written_whole.elapsed() >= WHOLE_EVERY {
             self.write_all_again();
@@ -455,27 +418,27 @@ impl Task {
         }
     }
 
-    /// Every command ends here: after a failure the connection is given up, whatever the failure was, since a Redis
-    /// that answers but takes no writes (full, read-only, still loading) is no registry either.
     async fn settle(&mut self, result: Result<(), Problem>) {
-        match result {
-            Ok(()) => {
-                if let State::Up(up) = &mut self.state {
-                    up.answered = Instant::now();
-                }
-            }
-            Err(problem) => {
-                add(&self.link.stats.failures, 1);
-                let why = problem.to_string();
-                self.link.stats.is_away(&why);
-                if self.told != why {
-                    tracing::warn!(%why, "the registry is away; the fleet goes on without it");
-                    self.told.clone_from(&why);
-                }
-                self.state = State::Down { retry: Instant::now() + self.backoff.pause(), why };
-                self.say(false).await;
-            }
+        if let Err(problem) = result {
+            self.give_up(problem).await;
+        } else if let State::Up(up) = &mut self.state {
+            up.answered = Instant::now();
         }
+    }
+
+    /// Every failure ends here, and is put in words. The connection is given up, whatever the failure was, since a Redis
+    /// that answers but takes no writes (full, read-only, still loading) is no registry either.
+    async fn give_up(&mut self, problem: Problem) -> String {
+        add(&self.link.stats.failures, 1);
+        let why = problem.to_string();
+        self.link.stats.is_away(&why);
+        if self.told != why {
+            tracing::warn!(%why, "the registry is away; the fleet goes on without it");
+            self.told.clone_from(&why);
+        }
+        self.state = State::Down { retry: Instant::now() + self.backoff.pause(), why: why.clone() };
+        self.say(false).await;
+        why
     }
 
     async fn say(&mut self, reachable: bool) {

@@ -412,13 +412,12 @@ async fn a_place_is_given_back_however_many_orders_wait() {
 async fn an_admission_that_comes_too_late_is_void() {
     let Some(redis) = TestRedis::start().await else { return };
     let mut other = redis.connection().await;
-    let scripts = scripts::Scripts::new();
     let (seconds, _): (u64, u64) = redis::cmd("TIME").query_async(&mut other).await.expect("TIME");
     let order = request("a", "d1", &["a", "b", "c"], 2);
-    let late = scripts.admit(&mut other, &keys(), &order, seconds * 1_000 - 1, false).await.expect("an answer");
+    let late = scripts::admit(&mut other, &keys(), &order, seconds * 1_000 - 1, false).await.expect("an answer");
     assert_eq!(late, scripts::Admitted::Late);
     assert!(names(&mut other, &keys().drains_under_way()).await.is_empty());
-    let in_time = scripts.admit(&mut other, &keys(), &order, (seconds + 60) * 1_000, false).await.expect("an answer");
+    let in_time = scripts::admit(&mut other, &keys(), &order, (seconds + 60) * 1_000, false).await.expect("an answer");
     assert_eq!(in_time, scripts::Admitted::Yes);
 }
 

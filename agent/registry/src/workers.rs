@@ -8,16 +8,13 @@ use mtxfleet_wire::WorkerRecord;
 use redis::aio::MultiplexedConnection;
 use tokio::sync::Mutex;
 
-use super::{Link, Problem, RegistrySettings, within};
+use super::{Link, Problem, RegistrySettings};
 
 /// A registry's time limit can be longer than anybody looks at a page that waits.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// Fields looked at. The record of a worker that was killed stays for a day, and its successor may have another name.
 const FIELDS_AT_MOST: usize = 20_000;
-
-/// Fields that one `HSCAN` walks over.
-const AT_ONCE: usize = 500;
 
 /// Reads the workers' own records. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -66,20 +63,14 @@ impl RecordsInRedis {
 
 async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Vec<WorkerRecord>, usize), Problem> {
     let key = link.keys.workers();
-    let all: usize = within(link.timeout, redis::cmd("HLEN").arg(&key).query_async(connection)).await?;
-    let mut records: Vec<WorkerRecord> = Vec::new();
-    let (mut cursor, mut fields_seen) = (0_u64, 0);
-    loop {
-        let mut scan = redis::cmd("HSCAN");
-        scan.arg(&key).arg(cursor).arg("COUNT").arg(AT_ONCE);
-        let (next, fields): (u64, Vec<(String, String)>) = within(link.timeout, scan.query_async(connection)).await?;
-        fields_seen += fields.len();
+    let all: usize = link.ask(connection, redis::cmd("HLEN").arg(&key)).await?;
+    let (mut records, mut fields_seen) = (Vec::<WorkerRecord>::new(), 0);
+    let take = |fields: Vec<(String, String)>| {
         records.extend(fields.iter().filter_map(|(_, text)| serde_json::from_str(text).ok()));
-        cursor = next;
-        if cursor == 0 || fields_seen >= FIELDS_AT_MOST {
-            break;
-        }
-    }
+        fields_seen += fields.len();
+        fields_seen < FIELDS_AT_MOST
+    };
+    link.scan(connection, &key, take).await?;
     // A scan may tell a field twice while the hash grows.
     records.sort_by(|a, b| (&a.worker, &a.stream).cmp(&(&b.worker, &b.stream)));
     records.dedup_by(|a, b| (&a.worker, &a.stream) == (&b.worker, &b.stream));
