@@ -11,11 +11,11 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_relay::{ReaderPermit, Source};
 use mtxfleet_wire::StreamName;
 
 use super::Shared;
-use super::counters::Counter;
 use super::owners::{Found, Owners};
 use super::presence::{self, Presence};
 use super::relaying::can_be_relayed;
@@ -85,18 +85,16 @@ impl Connection {
             }
             self.buffer.drain(..request.length);
         };
-        let shared = Arc::clone(&self.shared);
         match end {
-            End::Closed => {}
-            End::Relayed(source, place) => source.adopt(place, self.stream, &self.buffer),
-            End::Slow => shared.counters.refused_slow.add(),
-            End::Garbage => self.refuse(&shared.counters.refused_garbage).await,
-            End::Oversize => self.refuse(&shared.counters.refused_oversize).await,
+            End::Closed => return,
+            End::Relayed(source, place) => return source.adopt(place, self.stream, &self.buffer),
+            End::Slow => {
+                self.shared.counters().refused_slow += 1;
+                return;
+            }
+            End::Garbage => self.shared.counters().refused_garbage += 1,
+            End::Oversize => self.shared.counters().refused_oversize += 1,
         }
-    }
-
-    async fn refuse(&mut self, reason: &Counter) {
-        reason.add();
         let _ = self.write(None, "400 Bad Request", "Connection: close\r\n").await;
     }
 
@@ -133,64 +131,64 @@ impl Connection {
     async fn describe(&mut self, request: &Request) -> Result<(), End> {
         let shared = Arc::clone(&self.shared);
         let Some(stream) = request.path.as_ref().and_then(|path| StreamName::new(path.as_str()).ok()) else {
-            shared.counters.unknown.add();
+            shared.counters().unknown += 1;
             return self.write(request.cseq, "404 Not Found", "").await;
         };
-        let mut found = shared.find(&mut self.owners, &stream);
+        let mut found = self.owners.borrow_and_update().find(&stream, &shared.own);
         let mut presence = shared.presence(&found, &stream).await;
         if presence == Presence::Lacks {
             let Some(_place) = shared.held.enter(&stream) else {
-                shared.counters.refused_held.add();
+                shared.counters().refused_held += 1;
                 return self.write(request.cseq, "503 Service Unavailable", "Retry-After: 5\r\n").await;
             };
-            shared.counters.held.add();
-            shared.counters.holding.add();
-            let held = self.hold(&stream).await;
-            shared.counters.holding.subtract();
-            (found, presence) = held?;
+            shared.counters().held += 1;
+            (found, presence) = self.hold(&stream).await?;
         }
         match found {
-            // MediaMTX would try that address for long.
-            Found::At(owner) if owner.dead && presence == Presence::Lacks => {
-                shared.counters.unknown.add();
-                self.write(request.cseq, "404 Not Found", "").await
+            // MediaMTX would try the address of a dead one for long.
+            Found::At(owner) if !owner.dead || presence != Presence::Lacks => {
+                return self.send_to(&owner, presence, &stream, request.cseq).await;
             }
-            Found::At(owner) => {
-                shared.counters.sent.store(true, Ordering::Relaxed);
-                let (vouched, is_tls) = (Vouched::of(&owner), owner.tls || presence == Presence::HasThroughTls);
-                if let Some(source) = shared.source().filter(|_| vouched.is_some() || !is_tls) {
-                    if let Some(place) = source.place() {
-                        shared.counters.relayed.add();
-                        return Err(End::Relayed(source, place));
-                    }
-                    shared.counters.relay_full.add();
-                }
-                let server = match vouched {
-                    Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
-                    // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
-                    // TLS is turned on node by node, the agent speaks TLS in its place.
-                    Some(vouched) => match vouched.tunnel(shared.tunnels.token()).await {
-                        Ok(tunnel) => format!("rtsp://{tunnel}"),
-                        Err(error) => {
-                            tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);
-                            return self.write(request.cseq, "502 Bad Gateway", "").await;
-                        }
-                    },
-                    None => format!("{}://{}", if is_tls { "rtsps" } else { "rtsp" }, owner.rtsp),
-                };
-                shared.counters.redirects.add();
-                let location = format!("Location: {server}/{stream}?pull={}\r\n", shared.settings.node);
-                self.write(request.cseq, "302 Found", &location).await
-            }
-            Found::Own => {
-                shared.counters.own.add();
-                self.write(request.cseq, "404 Not Found", "").await
-            }
-            Found::Nowhere => {
-                shared.counters.unknown.add();
-                self.write(request.cseq, "404 Not Found", "").await
-            }
+            Found::At(_) | Found::Nowhere => shared.counters().unknown += 1,
+            Found::Own => shared.counters().own += 1,
         }
+        self.write(request.cseq, "404 Not Found", "").await
+    }
+
+    /// Answers with the stream itself, or with where it is.
+    async fn send_to(
+        &mut self,
+        owner: &StreamOwner,
+        presence: Presence,
+        stream: &StreamName,
+        cseq: Option<u32>,
+    ) -> Result<(), End> {
+        let shared = Arc::clone(&self.shared);
+        shared.sent.store(true, Ordering::Relaxed);
+        let (vouched, is_tls) = (Vouched::of(owner), owner.tls || presence == Presence::HasThroughTls);
+        if let Some(source) = shared.source().filter(|_| vouched.is_some() || !is_tls) {
+            if let Some(place) = source.place() {
+                shared.counters().relayed += 1;
+                return Err(End::Relayed(source, place));
+            }
+            shared.counters().relay_full += 1;
+        }
+        let server = match vouched {
+            Some(vouched) if owner.is_trusted => format!("rtsps://{}", vouched.address),
+            // MediaMTX trusts one certificate, and a change of that closes its streams: so while the cluster's key is replaced, or
+            // TLS is turned on node by node, the agent speaks TLS in its place.
+            Some(vouched) => match vouched.tunnel(shared.tunnels.token()).await {
+                Ok(tunnel) => format!("rtsp://{tunnel}"),
+                Err(error) => {
+                    tracing::warn!(owner = %owner.node, %error, "an owner is not reached through TLS at {}", vouched.address);
+                    return self.write(cseq, "502 Bad Gateway", "").await;
+                }
+            },
+            None => format!("{}://{}", if is_tls { "rtsps" } else { "rtsp" }, owner.rtsp),
+        };
+        shared.counters().redirects += 1;
+        let location = format!("Location: {server}/{stream}?pull={}\r\n", shared.settings.node);
+        self.write(cseq, "302 Found", &location).await
     }
 
     /// Until another node is known to own the stream, and has it, the time is over, or the client has gone.
@@ -198,25 +196,20 @@ impl Connection {
         let deadline = Instant::now() + self.shared.settings.limits.hold;
         let (mut owners, mut pause) = (self.owners.clone(), ASK_AGAIN);
         loop {
-            let found = self.shared.find(&mut owners, stream);
+            let found = owners.borrow_and_update().find(stream, &self.shared.own);
             let presence = self.shared.presence(&found, stream).await;
             if presence != Presence::Lacks {
                 return Ok((found, presence));
             }
             let again = if matches!(found, Found::At(_)) { deadline.min(Instant::now() + pause) } else { deadline };
             pause = (pause * 2).min(LONGEST_PAUSE);
-            tokio::select! {
-                changed = owners.changed() => {
-                    if changed.is_err() {
-                        return Ok((found, presence));
-                    }
-                }
-                () = tokio::time::sleep_until(again) => {
-                    if Instant::now() >= deadline {
-                        return Ok((found, presence));
-                    }
-                }
-                read = self.read_more() => read?,
+            let is_over = tokio::select! {
+                changed = owners.changed() => changed.is_err(),
+                () = tokio::time::sleep_until(again) => Instant::now() >= deadline,
+                read = self.read_more() => read.map(|()| false)?,
+            };
+            if is_over {
+                return Ok((found, presence));
             }
         }
     }
@@ -230,11 +223,6 @@ impl Connection {
 }
 
 impl Shared {
-    fn find(&self, owners: &mut watch::Receiver<Owners>, stream: &StreamName) -> Found {
-        let Self { settings, local, .. } = self;
-        owners.borrow_and_update().find(stream, &settings.node, &settings.own_rtsp, *local)
-    }
-
     /// What is relayed follows its owner by itself.
     async fn presence(&self, found: &Found, stream: &StreamName) -> Presence {
         match found {

@@ -25,7 +25,7 @@ mod vouched;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -42,8 +42,7 @@ use mtxfleet_wire::{NodeId, StreamName};
 pub use counters::ResolverCounters;
 
 use self::connection::Connection;
-use self::counters::Counters;
-use self::owners::{HeldQuestions, Owners};
+use self::owners::{HeldQuestions, Own, Owners};
 
 /// After `accept` failed, as it does when the process has no file descriptor left.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -109,9 +108,12 @@ pub struct Resolver {
 #[derive(Debug)]
 struct Shared {
     settings: ResolverSettings,
-    local: SocketAddr,
+    own: Own,
     held: HeldQuestions,
-    counters: Counters,
+    /// But for the questions that wait now, which `held` knows.
+    counters: Mutex<ResolverCounters>,
+    /// A question was answered with an owner's address, or with the stream, since somebody looked.
+    sent: AtomicBool,
     relays: Mutex<Relays>,
     /// Through which MediaMTX reads owners whose certificate it does not trust.
     tunnels: TaskTracker,
@@ -126,6 +128,10 @@ struct Relays {
 }
 
 impl Shared {
+    fn counters(&self) -> MutexGuard<'_, ResolverCounters> {
+        self.counters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn relays(&self) -> MutexGuard<'_, Relays> {
         self.relays.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -147,18 +153,13 @@ impl Resolver {
         }
         let failed = |source| ResolverError::Bind { listen, source };
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(failed)?;
+        let resolver = listener.local_addr().map_err(failed)?;
+        let own = Own { node: settings.node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
         let (owners, known) = watch::channel(Owners::default());
         let connections = settings.limits.connections;
         let held = HeldQuestions::new(settings.limits.held_per_stream, connections - connections / 4);
-        let shared = Arc::new(Shared {
-            settings,
-            local,
-            held,
-            counters: Counters::default(),
-            relays: Mutex::default(),
-            tunnels: TaskTracker::new(),
-        });
+        let (counters, sent, relays, tunnels) = Default::default();
+        let shared = Arc::new(Shared { settings, own, held, counters, sent, relays, tunnels });
         let task = tokio::spawn(serve(listener, known, Arc::clone(&shared))).abort_handle();
         Ok(Self { owners, shared, task })
     }
@@ -169,8 +170,7 @@ impl Resolver {
         if now.as_ref().map(|(most, _)| *most) != max_streams {
             earlier.retain(|source| source.is_in_use());
             earlier.extend(now.take().map(|(_, source)| source));
-            let source =
-                |most| relaying::source(most, &self.shared.settings, self.owners.subscribe(), self.shared.local);
+            let source = |most| relaying::source(most, &self.shared, self.owners.subscribe());
             *now = max_streams.map(|most| (most, Arc::new(source(most))));
         }
     }
@@ -185,20 +185,13 @@ impl Resolver {
 
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.shared.local
+        self.shared.own.resolver
     }
 
     /// The whole list each time. Nothing else is ever pointed at.
     pub fn set_owners(&self, owners: Vec<(StreamName, StreamOwner)>) {
-        let owners = Owners::from(owners);
         // Held questions are woken by a change only.
-        self.owners.send_if_modified(|known| {
-            let changed = *known != owners;
-            if changed {
-                *known = owners;
-            }
-            changed
-        });
+        self.owners.send_if_modified(|known| std::mem::replace(known, owners.into()) != *known);
     }
 
     /// What is relayed; `None` where nothing is.
@@ -210,12 +203,13 @@ impl Resolver {
     /// Whether MediaMTX was sent to an owner, or given its stream, since this was asked last.
     #[must_use]
     pub fn has_sent(&self) -> bool {
-        self.shared.counters.sent.swap(false, Ordering::Relaxed)
+        self.shared.sent.swap(false, Ordering::Relaxed)
     }
 
     #[must_use]
     pub fn counters(&self) -> ResolverCounters {
-        self.shared.counters.snapshot()
+        let holding = self.shared.held.count() as u64;
+        ResolverCounters { holding, ..*self.shared.counters() }
     }
 }
 
@@ -231,7 +225,7 @@ async fn serve(listener: TcpListener, owners: watch::Receiver<Owners>, shared: A
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok(_) if connections.len() >= shared.settings.limits.connections => {
-                    shared.counters.refused_connections.add();
+                    shared.counters().refused_connections += 1;
                 }
                 Ok((stream, _)) => {
                     let connection = Connection::new(stream, owners.clone(), Arc::clone(&shared));

@@ -20,6 +20,16 @@ pub(super) enum Found {
     Nowhere,
 }
 
+/// Whom a stream must not be read from.
+#[derive(Debug, Clone)]
+pub(super) struct Own {
+    pub node: NodeId,
+    /// `host:port` of its RTSP server.
+    pub rtsp: String,
+    /// Where this resolver listens.
+    pub resolver: SocketAddr,
+}
+
 impl From<Vec<(StreamName, StreamOwner)>> for Owners {
     fn from(owners: Vec<(StreamName, StreamOwner)>) -> Self {
         let sendable = |rtsp: &str| {
@@ -36,24 +46,23 @@ impl Owners {
         self.0.values().find(|owner| owner.rtsp == rtsp).cloned()
     }
 
-    pub(super) fn find(&self, stream: &StreamName, node: &NodeId, own_rtsp: &str, resolver: SocketAddr) -> Found {
+    pub(super) fn find(&self, stream: &StreamName, own: &Own) -> Found {
         match self.0.get(stream) {
             None => Found::Nowhere,
-            Some(owner) if owner.node == *node || owner.rtsp.eq_ignore_ascii_case(own_rtsp) => Found::Own,
-            Some(owner) if is_resolver(&owner.rtsp, resolver) => Found::Own,
+            Some(owner) if own.is(owner) => Found::Own,
             Some(owner) => Found::At(owner.clone()),
         }
     }
 }
 
-fn is_resolver(rtsp: &str, resolver: SocketAddr) -> bool {
-    match rtsp.rsplit_once(':') {
-        Some((host, port)) => {
-            port.parse() == Ok(resolver.port())
-                && (host.eq_ignore_ascii_case("localhost")
-                    || host.trim_matches(['[', ']']).parse() == Ok(resolver.ip()))
-        }
-        None => false,
+impl Own {
+    fn is(&self, owner: &StreamOwner) -> bool {
+        let is_resolver = owner.rtsp.rsplit_once(':').is_some_and(|(host, port)| {
+            let is_here = host.eq_ignore_ascii_case("localhost")
+                || host.trim_matches(['[', ']']).parse() == Ok(self.resolver.ip());
+            is_here && port.parse() == Ok(self.resolver.port())
+        });
+        owner.node == self.node || owner.rtsp.eq_ignore_ascii_case(&self.rtsp) || is_resolver
     }
 }
 
@@ -86,6 +95,11 @@ impl HeldQuestions {
         waiting.in_all += 1;
         waiting.per_stream.insert(stream.clone(), of_stream + 1);
         Some(HoldPermit { held: self, stream })
+    }
+
+    /// How many wait now.
+    pub(super) fn count(&self) -> usize {
+        self.lock().in_all
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
@@ -135,7 +149,10 @@ mod tests {
     fn find(rtsp: &str, node: &str) -> Found {
         let owners = Owners::from(vec![(stream("cam1"), owner(rtsp, node))]);
         let resolver = "127.0.0.1:8700".parse().unwrap();
-        owners.find(&stream("cam1"), &NodeId::new("d1").unwrap(), "10.0.0.9:8554", resolver)
+        owners.find(
+            &stream("cam1"),
+            &Own { node: NodeId::new("d1").unwrap(), rtsp: "10.0.0.9:8554".to_owned(), resolver },
+        )
     }
 
     #[test]

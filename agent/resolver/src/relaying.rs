@@ -1,37 +1,33 @@
 //! Streams served to MediaMTX here, instead of an address to pull them from: each is read from its owner, and followed.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use mtxfleet_ai_client::{Credentials, Entrance, Owner, Pass};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_relay::{Source, SourceConfig};
-use mtxfleet_wire::{NodeId, StreamName};
+use mtxfleet_wire::StreamName;
 use tokio::sync::watch;
 
-use super::ResolverSettings;
-use super::owners::{Found, Owners};
+use super::Shared;
+use super::owners::{Found, Own, Owners};
 use super::vouched::Vouched;
 
 /// `known` are the owners as the resolver knows them; this node itself is never read from.
 pub(super) fn source(
     max_streams: usize,
-    settings: &ResolverSettings,
+    Shared { settings, own, .. }: &Shared,
     known: watch::Receiver<Owners>,
-    resolver: SocketAddr,
 ) -> Source {
-    let node = settings.node.clone();
-    let own = Own { node: node.clone(), rtsp: settings.own_rtsp.clone(), resolver };
+    let (node, own) = (own.node.clone(), own.clone());
     let login = Credentials { user: settings.login.user.clone(), password: settings.login.password.clone() };
     let entrance = Arc::new(ToOwners { known: known.clone(), login: login.clone() });
     let find = move |stream: &StreamName| {
         let mut known = known.clone();
-        let first = own.find(&mut known, stream)?;
+        let first = owner_of(stream, &mut known, &own)?;
         let (tell, owner) = watch::channel(Some(first));
-        let (own, stream) = (own.clone(), stream.clone());
-        tokio::spawn(follow(tell, known, own, stream));
+        tokio::spawn(follow(tell, known, own.clone(), stream.clone()));
         Some(owner)
     };
     let config = SourceConfig { node, credentials: Some(login), entrance: Some(entrance), max_streams };
@@ -64,20 +60,10 @@ impl Entrance for ToOwners {
     }
 }
 
-/// Whom a stream must not be read from.
-#[derive(Debug, Clone)]
-struct Own {
-    node: NodeId,
-    rtsp: String,
-    resolver: SocketAddr,
-}
-
-impl Own {
-    fn find(&self, known: &mut watch::Receiver<Owners>, stream: &StreamName) -> Option<Owner> {
-        match known.borrow_and_update().find(stream, &self.node, &self.rtsp, self.resolver) {
-            Found::At(owner) if can_be_relayed(&owner) => Some(Owner { node: owner.node, rtsp: owner.rtsp }),
-            Found::At(_) | Found::Own | Found::Nowhere => None,
-        }
+fn owner_of(stream: &StreamName, known: &mut watch::Receiver<Owners>, own: &Own) -> Option<Owner> {
+    match known.borrow_and_update().find(stream, own) {
+        Found::At(owner) if can_be_relayed(&owner) => Some(Owner { node: owner.node, rtsp: owner.rtsp }),
+        Found::At(_) | Found::Own | Found::Nowhere => None,
     }
 }
 
@@ -90,11 +76,7 @@ async fn follow(tell: watch::Sender<Option<Owner>>, mut known: watch::Receiver<O
             },
             () = tell.closed() => return,
         }
-        let now = own.find(&mut known, &stream);
-        tell.send_if_modified(|owner| {
-            let changed = *owner != now;
-            *owner = now;
-            changed
-        });
+        let now = owner_of(&stream, &mut known, &own);
+        tell.send_if_modified(|owner| std::mem::replace(owner, now) != *owner);
     }
 }

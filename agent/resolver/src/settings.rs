@@ -52,18 +52,15 @@ impl Distribution {
 
 pub fn resolver(section: &Section<'_>) -> Option<ResolverSection> {
     section.about("Tells MediaMTX on a distribution node where a stream lives.");
-    let listen = section.key("listen", "On loopback. The source in `mediamtx.yml` points here.").text(
-        "127.0.0.1:8700",
-        |text| {
-            let address = socket(text)?;
-            if address.ip().is_loopback() {
-                return Ok(address);
-            }
-            Err(format!(
-                "{text:?} is not on loopback, where only this machine's MediaMTX can ask; choose 127.0.0.1 or [::1]"
-            ))
-        },
-    );
+    let on_loopback = |text: &str| match socket(text)? {
+        address if address.ip().is_loopback() => Ok(address),
+        _ => Err(format!(
+            "{text:?} is not on loopback, where only this machine's MediaMTX can ask; choose 127.0.0.1 or [::1]"
+        )),
+    };
+    let listen = section
+        .key("listen", "On loopback. The source in `mediamtx.yml` points here.")
+        .text("127.0.0.1:8700", on_loopback);
     let hold = section
         .key(
             "hold",
