@@ -138,10 +138,10 @@ impl Seeder {
         }
     }
 
-    /// `None` when every one failed.
+    /// `None` when every name failed.
     async fn look_up_all(&self, resolver: &TokioResolver) -> Option<BTreeSet<SocketAddr>> {
         let mut addresses: Option<BTreeSet<SocketAddr>> = None;
-        for seed in &self.seeds {
+        for seed in self.seeds.iter().filter(|seed| !matches!(seed, Seed::Address(_))) {
             match tokio::time::timeout(LOOKUP_TIMEOUT, look_up(resolver, seed)).await {
                 Ok(Ok(some)) => addresses.get_or_insert_default().extend(some),
                 Ok(Err(error)) => self.failed(seed, &error),
@@ -236,16 +236,38 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn services_and_hosts_are_looked_up_with_both_families_and_the_records_ports() {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    fn asking(socket: &UdpSocket) -> TokioResolver {
         let mut connection = ConnectionConfig::udp();
         connection.port = socket.local_addr().unwrap().port();
         let server = NameServerConfig::new([127, 0, 0, 1].into(), true, vec![connection]);
         let config = ResolverConfig::from_parts(None, vec![], vec![server]);
         let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4AndIpv6;
-        let resolver = builder.build().unwrap();
+        builder.build().unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_address_among_the_seeds_is_no_answer_that_replaces_the_last_one() {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let resolver = asking(&socket);
+        let seeder = Seeder {
+            seeds: ["127.0.0.1:7946", "nobody.fleet.test.:7946"].map(|seed| seed.parse().unwrap()).into(),
+            added: watch::channel(Vec::new()).1,
+            me: socket.local_addr().unwrap(),
+            round: Duration::from_secs(1),
+            refresh: Duration::from_secs(1),
+            counters: Arc::default(),
+        };
+        tokio::select! {
+            found = seeder.look_up_all(&resolver) => assert_eq!(found, None),
+            () = name_server(socket) => unreachable!("it serves for ever"),
+        }
+    }
+
+    #[tokio::test]
+    async fn services_and_hosts_are_looked_up_with_both_families_and_the_records_ports() {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let resolver = asking(&socket);
         let look_up = async |seed: &str| {
             let found = look_up(&resolver, &seed.parse().unwrap()).await;
             found.map(|found| found.into_iter().collect::<BTreeSet<_>>())
