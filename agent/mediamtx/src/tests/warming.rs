@@ -145,7 +145,8 @@ async fn no_more_streams_than_allowed_are_opened() {
 async fn rtsp_server_that_says(answer: &'static [u8]) -> (SocketAddr, Arc<AtomicUsize>) {
     let tries = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&tries);
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // At the host that real servers have, too.
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
