@@ -53,6 +53,7 @@ pub async fn run() -> Result<()> {
         Pair { pids: [own.rtsp_pid()?, haproxy.haproxy_pid().await?], balancers: [own, haproxy], measure_for };
     let node = lab.nodes[0].server.at.rtsp;
     watched(&pair, node).await?;
+    first_pictures([pair.balancers[0].live, lab.nodes[1].server.at.rtsp], node).await?;
     published(&pair).await?;
     tenfold(&pair, node).await?;
     upgraded(&mut pair.balancers[0], &lab).await
@@ -117,12 +118,42 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
     let sent: HashMap<u64, Instant> = cameras[0].sent.pictures().iter().map(|sent| (sent.hash, sent.at)).collect();
     let [own, peer] = readers.map(|reader| {
         let delay = |frame: &mtxfleet_tests::plain_reader::SeenFrame| Some(frame.at - *sent.get(&frame.hash)?);
-        let mut delays: Vec<Duration> = reader.frames().iter().filter_map(delay).collect();
-        delays.sort();
-        delays.get(delays.len() / 2).map_or(f64::NAN, |median| median.as_secs_f64() * 1e3)
+        median(reader.frames().iter().filter_map(delay)) * 1e3
     });
     Figure::new("a frame from camera to viewer, through two nodes, median", own, "ms", "5").beside(PEER, peer).print();
     Ok(())
+}
+
+/// Until viewers have a keyframe, at the balancer and at its node. They come at the same moments, spread over one group of pictures.
+async fn first_pictures(at: [SocketAddr; 2], node: SocketAddr) -> Result<()> {
+    const CAMERAS: usize = 10;
+    let _cameras = cameras(node, "new", 2 * CAMERAS, Habit::None).await?;
+    let mut stay = Vec::new();
+    for who in ["a stream's first viewer", "a later viewer"] {
+        tokio::time::sleep(SETTLED).await;
+        let watch = async |number: usize| {
+            tokio::time::sleep(Duration::from_millis(100) * (number / 2) as u32).await;
+            let (began, reader) =
+                (Instant::now(), PlainReader::start(&format!("rtsp://{}/new{number}", at[number % 2])));
+            let keyframe = async || reader.frames().into_iter().find(|frame| frame.keyframe).ok_or("none yet");
+            let waited = wait_for("a keyframe", PATIENCE, keyframe).await?.at - began;
+            anyhow::Ok((waited, reader))
+        };
+        let (waited, readers): (Vec<_>, Vec<_>) = try_join_all((0..2 * CAMERAS).map(watch)).await?.into_iter().unzip();
+        stay.extend(readers);
+        let [own, peer] = [0, 1].map(|first| median(waited.iter().copied().skip(first).step_by(2)));
+        let figure = Figure::new(format!("until {who} has a keyframe, GOP 1 s, median"), own, "s", "the peer's");
+        figure.beside("at the node, same run", peer).print();
+        ensure!(own < peer + 0.25, "{who} waits longer than at a node");
+    }
+    Ok(())
+}
+
+/// In seconds.
+fn median(times: impl Iterator<Item = Duration>) -> f64 {
+    let mut times: Vec<_> = times.collect();
+    times.sort();
+    times.get(times.len() / 2).map_or(f64::NAN, Duration::as_secs_f64)
 }
 
 async fn published(pair: &Pair) -> Result<()> {
