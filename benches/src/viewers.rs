@@ -3,6 +3,8 @@
 //!
 //! Needs MediaMTX itself: the stand-in is no peer. `MTXFLEET_BENCH_SECONDS` sets how long each is measured (20).
 
+mod bare;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -93,12 +95,13 @@ impl Pair {
         Ok([cost(0)?, cost(1)?])
     }
 
-    async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<()> {
+    /// Gives the peer's CPU.
+    async fn print(&self, viewers: &[Watching], of: &str, goal: f64) -> Result<f64> {
         let [[cpu, mib], [peers_cpu, peers_mib]] = self.cost(viewers).await?;
         let goal = format!("{goal} of the peer's");
         Figure::new(format!("CPU of the balancer, {of}"), cpu, "% of a core", goal).beside(PEER, peers_cpu).print();
         Figure::new(format!("memory (RSS) of the balancer, {of}"), mib, "MiB", "known").beside(PEER, peers_mib).print();
-        Ok(())
+        Ok(peers_cpu)
     }
 }
 
@@ -110,7 +113,10 @@ async fn watched(pair: &Pair, node: SocketAddr) -> Result<()> {
         for balancer in &pair.balancers {
             all.extend(viewers(balancer.live, "large", CAMERAS, each).await?);
         }
-        pair.print(&all, &format!("{CAMERAS} cameras of 2 Mbit/s with {each} RTSP viewers each"), goal).await?;
+        let of = format!("{CAMERAS} cameras of 2 Mbit/s with {each} RTSP viewers each");
+        let peers = pair.print(&all, &of, goal).await?;
+        let least = bare::writes(CAMERAS * each, pair.measure_for / 2).await?;
+        Figure::new(format!("CPU of writing alone, {of}"), least, "% of a core", "none").beside(PEER, peers).print();
     }
     let readers =
         pair.balancers.each_ref().map(|balancer| PlainReader::start(&format!("rtsp://{}/large0", balancer.live)));

@@ -1,0 +1,45 @@
+//! The least that any balancer spends which lets no frame wait for the next: one write for each frame and viewer.
+
+use std::io::Write as _;
+use std::net::{Ipv4Addr, TcpListener};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// Of 2 Mbit/s.
+const FRAME: [u8; 10_000] = [7; 10_000];
+const INTERVAL: Duration = Duration::from_millis(40);
+
+/// Percent of a core of a thread that does nothing else, for so many viewers.
+pub async fn writes(viewers: usize, lasts: Duration) -> Result<f64> {
+    let (listener, mut reading, mut sockets) =
+        (TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?, JoinSet::new(), Vec::new());
+    for _ in 0..viewers {
+        let mut viewer = TcpStream::connect(listener.local_addr()?).await?;
+        reading.spawn(async move {
+            let mut bytes = vec![0; 64 * 1024];
+            while let Ok(1..) = viewer.read(&mut bytes).await {}
+        });
+        let (socket, _) = listener.accept()?;
+        socket.set_nodelay(true)?;
+        sockets.push(socket);
+    }
+    let writing = move || {
+        let (began, spent) = (Instant::now(), of_this_thread()?);
+        for number in 1..=lasts.div_duration_f64(INTERVAL) as u32 {
+            sockets.iter_mut().try_for_each(|socket| socket.write_all(&FRAME))?;
+            std::thread::sleep((INTERVAL * number).saturating_sub(began.elapsed()));
+        }
+        Ok(of_this_thread()?.saturating_sub(spent).div_duration_f64(began.elapsed()) * 100.0)
+    };
+    tokio::task::spawn_blocking(writing).await?
+}
+
+/// How long it has run.
+fn of_this_thread() -> Result<Duration> {
+    let figures = std::fs::read_to_string("/proc/thread-self/schedstat")?;
+    Ok(Duration::from_nanos(figures.split(' ').next().context("no figure")?.parse()?))
+}
