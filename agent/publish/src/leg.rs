@@ -209,3 +209,33 @@ impl Leg {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_connection::Socket;
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_is_always_behind_gets_each_packet_once_and_is_asked_between_two() {
+        let at = |ms| Mono(Duration::from_millis(ms));
+        // No write ends where a packet does.
+        let (socket, mut node) = tokio::io::duplex(37);
+        let connection =
+            Connection { socket: Socket::Right(Box::new(socket)), read: bytes::BytesMut::new(), session: None };
+        let (mut ring, to) = (Ring::new(1 << 20), (NodeId::new("ingest-1").expect("valid"), "rtsp://lb/cam1"));
+        let mut leg = Leg::new(0, to, connection, (&ring, Start::default()), at(0));
+        let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
+        packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
+        let (wanted, mut read) =
+            ([packets[..3].concat(), leg.question.to_vec(), packets[3..].concat()].concat(), Vec::with_capacity(2048));
+        // It is due when the third packet is under way.
+        for now in (0..wanted.len().div_ceil(37)).map(|turn| at(40 * turn as u64)) {
+            leg.send(&ring, now).expect("open");
+            let reading = tokio::time::timeout(READS_WITHIN, node.read_buf(&mut read));
+            reading.await.expect("more was sent").expect("open");
+        }
+        assert_eq!(read, wanted);
+    }
+}

@@ -324,6 +324,18 @@ fn streams_are_named_in_addresses_as_the_document_says() {
     });
 }
 
+/// The router asks for what an address is declared to need, and the document says the same: neither notices one that is forgotten.
+#[test]
+fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
+    let shown = "availability availability/record decisions drain events fleet health node openapi.json orchestrators \
+        streams worker-records workers";
+    for open in routes::api().operations.iter().filter(|operation| operation.needs.is_none()) {
+        assert_eq!(open.method, "GET", "{}", open.path);
+        let is_listed = open.path.strip_prefix("/v1/").is_none_or(|path| shown.split(' ').any(|of| of == path));
+        assert!(is_listed, "{} is open", open.path);
+    }
+}
+
 #[test]
 fn the_document_has_every_address() {
     let Declared { operations, .. } = routes::api();
