@@ -239,7 +239,11 @@ impl EventLoop {
 
     /// With what the node says once it has taken the order. Who asked may have gone by then.
     fn then_answer<T: 'static>(&mut self, to: oneshot::Sender<T>, says: impl FnOnce(&Node) -> Option<T> + 'static) {
-        self.controls.push(Box::new(|node| _ = says(node).map(|answer| to.send(answer))));
+        self.controls.push(Box::new(|node| {
+            if let Some(answer) = says(node) {
+                _ = to.send(answer);
+            }
+        }));
     }
 
     async fn read_machine(&mut self) {

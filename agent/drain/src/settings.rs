@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Deadlines and paces. A drain keeps those it began with, also over a restart of the agent.
+/// Deadlines and paces. A drain keeps those it began with, also over a restart of the agent; what an older
+/// release did not save has its default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DrainSettings {

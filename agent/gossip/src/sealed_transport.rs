@@ -83,14 +83,14 @@ impl Outlet {
 
     /// Whether it was sent.
     fn count(&self, to: SocketAddr, sent: io::Result<usize>) -> bool {
-        let mut figures = self.counters.figures();
         match &sent {
             Ok(length) => {
+                let mut figures = self.counters.figures();
                 figures.datagrams_out += 1;
                 figures.bytes_out += *length as u64;
             }
             Err(error) => {
-                figures.send_failures += 1;
+                self.counters.figures().send_failures += 1;
                 tracing::debug!(%to, %error, "gossip datagram not sent");
             }
         }

@@ -173,7 +173,7 @@ fn resolver() -> Result<TokioResolver, String> {
 
 async fn look_up(resolver: &TokioResolver, seed: &Seed) -> Result<Vec<SocketAddr>, String> {
     match seed {
-        Seed::Address(_) => Ok(Vec::new()),
+        Seed::Address(address) => Ok(vec![*address]),
         Seed::Host(name, port) => {
             let found = resolver.lookup_ip(name.as_str()).await.map_err(|error| error.to_string())?;
             Ok(found.iter().map(|ip| SocketAddr::new(ip, *port)).collect())

@@ -145,7 +145,7 @@ async fn guard(
 }
 
 impl Operation {
-    /// The begin of every description.
+    /// Its summary.
     pub(super) fn says(&mut self, summary: &'static str) -> &mut Self {
         self.summary = summary;
         self

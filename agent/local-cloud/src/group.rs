@@ -154,7 +154,7 @@ impl Group {
         Ok(())
     }
 
-    /// Whether it has processes that are to be stopped now.
+    /// Ends an instance. True: it has processes that are to be stopped now.
     pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, Refusal> {
         // On its way out, gone, or never there: what was wanted holds.
         let machine = self.machines.get_mut(instance).filter(|machine| machine.stage != Stage::Ending);

@@ -149,7 +149,7 @@ pub(super) async fn run(plan: Plan, mut stop: watch::Receiver<bool>, reports: mp
         anyhow::Ok(())
     };
     let why = tokio::select! {
-        // One whose programs have all ended is still there.
+        // Not on `Ok`: an instance whose programs have all ended stays until it is stopped.
         Err(error) = lives => Some(format!("{error:#}")),
         // An error: the cloud itself is gone.
         _ = stop.wait_for(|stop| *stop) => None,

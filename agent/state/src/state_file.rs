@@ -1,7 +1,7 @@
 //! What must survive the agent, as JSON in files of `STATE_DIR`: its drain (`drain.json`), the orchestrators' terms that
 //! it knows (`terms.json`), pauses and its own protection (`controls.json`), what paths that it deleted were configured
-//! with (`paths.json`), load balancers that know it to be in service (`balancers.json`), and the generation of its last start. For the agent's user
-//! only: a camera's URL may hold a password.
+//! with (`paths.json`), load balancers that know it to be in service (`balancers.json`), its record of availability, and
+//! the generation of its last start. For the agent's user only: a camera's URL may hold a password.
 //!
 //! A thread for each file writes, in the order of the calls. A disk that hangs holds the event loop up once, for
 //! [`SAVED_WITHIN`], and what could not be written is tried again until it is, or something newer is.

@@ -31,9 +31,9 @@ impl OwnDrain {
             drain.hurry(view.now.mono, gone.since(view.now.mono));
         }
         self.carry_out(actions, view, out);
-        let is_done = self.state == NodeState::Offline && !self.keeps_machine();
+        let has_just_ended = self.state == NodeState::Offline && !self.keeps_machine();
         // An instance that ends itself has something to do yet, and its end is the agent's.
-        if is_done && view.settings.exit_when_drained && !ends_drained {
+        if has_just_ended && view.settings.exit_when_drained && !ends_drained {
             out.push(Effect::Exit);
         }
     }
