@@ -182,9 +182,10 @@ fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
     let folder = path.parent().unwrap_or(Path::new(""));
     let reader = Reader::new(text, folder.to_owned());
     let root = reader.root(document.get_ref());
-    let state_dir = cluster::state_dir(&root.table("node"));
-    let of_node = state_dir.zip(cluster::cluster(&root.table("cluster")));
-    of_node.map(|(state_dir, cluster)| disk::texts(&state_dir, folder, &cluster)).unwrap_or_default()
+    let node = root.table("node");
+    let state_dir = cluster::state_dir(&node);
+    let cluster = cluster::cluster(&root.table("cluster")).filter(|_| node.is_good());
+    cluster.map(|cluster| disk::texts(&state_dir, folder, &cluster)).unwrap_or_default()
 }
 
 /// `[http]` of a file that may be refused for something else; `None`: that section cannot be read either.
@@ -234,9 +235,9 @@ fn sections(
     let node = cluster::node(&root.table("node"), machine);
     let cluster = cluster::cluster(&root.table("cluster"));
     let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
-    let mut mediamtx = mediamtx::mediamtx(&root.table("mediamtx"));
-    let webrtc = mediamtx.as_mut().and_then(|mediamtx| mediamtx.rendered.webrtc.as_mut());
-    if let Some(webrtc) = webrtc.filter(|webrtc| webrtc.additional_hosts.is_empty()) {
+    let mediamtx_table = root.table("mediamtx");
+    let mut mediamtx = mediamtx::mediamtx(&mediamtx_table);
+    if let Some(webrtc) = mediamtx.rendered.webrtc.as_mut().filter(|webrtc| webrtc.additional_hosts.is_empty()) {
         webrtc.additional_hosts.extend(machine.and_then(|machine| machine.public.clone()));
     }
     let advertise = node.as_ref().map(|node| node.advertise.as_str());
@@ -248,44 +249,38 @@ fn sections(
     let balancer = balancer::balancer(&root.table("balancer"), advertise);
     let drain = drain::drain(&root.table("drain"));
     let cloud = cloud::cloud(&root.table("cloud"), machine);
-    let records = node.as_ref().is_some_and(|node| node.role == Role::Ingestion);
-    let has_recordings = mediamtx.as_ref().is_none_or(|mediamtx| !records || mediamtx.recording_dir.is_some());
+    let role = node.as_ref().map(|node| node.role);
+    let has_recordings = role != Some(Role::Ingestion) || mediamtx_table.has("recording_dir");
     let archive = archive::archive(&root.table("archive"), machine.is_some(), has_recordings);
-    let has_cloud = cloud.as_ref().is_some_and(Option::is_some);
-    if has_cloud {
-        registry::lease_outlasts_calls(&registry_table, registry.as_ref());
+    if cloud.is_some() {
+        registry::lease_outlasts_calls(&registry_table, &registry);
     }
-    let has_registry = registry.as_ref().is_none_or(|registry| registry.url.is_some());
-    let orchestrator = orchestrator::orchestrator(&root.table("orchestrator"), has_cloud, has_registry);
+    let has_registry = registry_table.has("url");
+    let orchestrator = orchestrator::orchestrator(&root.table("orchestrator"), cloud.is_some(), has_registry);
     let least = |role| cluster.as_ref().map(|cluster| cluster.minimum(role));
     let policy = |section: &Section<'_>, role, defaults| mtxfleet_policy::policy(section, role, defaults, least(role));
     let ingestion = policy(&root.table("ingestion"), Role::Ingestion, ingestion_orchestrator::policy());
     let distribution_table = root.table("distribution");
     let source = resolver::distribution(&distribution_table);
     let distribution = policy(&distribution_table, Role::Distribution, distribution_orchestrator::policy());
-    let role = node.as_ref().map(|node| node.role);
     let cameras = cameras::cameras(&root.table("cameras"), role, has_registry, fleets_cameras.is_some());
-    let webhooks = root.tables("webhook").iter().map(webhook::webhook).collect::<Option<Vec<_>>>();
+    let webhooks = root.tables("webhook").iter().filter_map(webhook::webhook).collect();
     let log = log::log(&root.table("log"));
 
     let is_closed = !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
-    let balancer = balancer?;
-    let drain = drain?;
-    let orchestrator = orchestrator?;
-    let cameras = cameras?;
     let let_go_after = cameras.as_ref().map_or(drain.settings.let_go_after, |cameras| cameras.settings.let_go_after);
-    let mut policies = Policies { ingestion: ingestion?, distribution: distribution? };
+    let mut policies = Policies { ingestion, distribution };
     policies.set_dry_run(orchestrator.dry_run);
     Some(Config {
         node: node?,
         cluster: cluster?,
-        access: access?.or_else(|| is_closed.then(Access::of_nobody)),
-        mediamtx: mediamtx?,
-        gossip: gossip?,
-        registry: registry?,
+        access: access.or_else(|| is_closed.then(Access::of_nobody)),
+        mediamtx,
+        gossip,
+        registry,
         http: http?,
-        resolver: resolver?,
-        distribution: source?,
+        resolver,
+        distribution: source,
         drain: mtxfleet_drain::DrainSettings {
             expected_pollers: balancer.expected_pollers.clone(),
             quiet: balancer.quiet,
@@ -294,13 +289,13 @@ fn sections(
         },
         exit_when_drained: drain.exit_when_drained,
         balancer,
-        cloud: cloud?,
-        archive: archive?,
+        cloud,
+        archive,
         orchestrator,
         policies,
         cameras,
-        webhooks: webhooks?,
-        log: log?,
+        webhooks,
+        log,
         own: Own::default(),
         values: Values::default(),
     })

@@ -97,8 +97,8 @@ impl Access {
     }
 }
 
-/// Outer `None`: an error was noted. Inner `None`: there is no such section.
-pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> {
+/// `None`: there is no such section.
+pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     section.about(
         "Who may publish, watch and play recordings; without this section, [whoever reaches the \
          ports](../security.md). It stands as a whole in the fleet's settings or in a node's own file.",
@@ -116,8 +116,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
             "Sites whose pages may play by HLS and WebRTC, beside the fleet's own; `*` for all. Without the key \
              all may, unless the fleet is `strict`.",
         )
-        .list(&["https://app.example"], origin)
-        .map(|origins| section.has("origins").then_some(origins));
+        .list(&["https://app.example"], origin);
     let balancers = section
         .key(
             "balancers",
@@ -160,18 +159,12 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
         .optional_flag();
     let tables = section.tables("user");
     let is_told = section.has("balancers");
-    // All are read, whatever is wrong with one.
-    let users: Vec<Option<(User, Option<UnixMillis>)>> =
-        tables.iter().map(|table| user(table, balancers.as_deref().unwrap_or_default(), is_told)).collect();
+    let users: Vec<_> = tables.iter().filter_map(|table| user(table, &balancers, is_told)).collect();
     if !section.is_there() {
-        return Some(None);
-    }
-    let users: Option<Vec<(User, Option<UnixMillis>)>> = users.into_iter().collect();
-    let (users, http, jwks) = (users?, http?, jwks?);
-    let open = open?;
-    if users.is_empty() && http.is_none() && jwks.is_none() && open.is_none() {
-        section.refuse("user", "nobody could publish or watch; write tables [[access.user]], or http, or jwks, or open = false if that is meant");
         return None;
+    }
+    if tables.is_empty() && !["http", "jwks", "open"].iter().any(|key| section.has(key)) {
+        section.refuse("user", "nobody could publish or watch; write tables [[access.user]], or http, or jwks, or open = false if that is meant");
     }
     let now = Clock::wall();
     let next_end = users.iter().filter_map(|(_, until)| *until).filter(|until| *until > now).min();
@@ -181,13 +174,13 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Option<Access>> 
         users.extend(Access::of_everybody().users);
     }
     for key in ["jwt_issuer", "jwt_audience", "jwt_claim"] {
-        if jwks.is_none() && section.has(key) {
+        if !section.has("jwks") && section.has(key) {
             section.refuse(key, "does nothing without jwks; write that, or take it away");
         }
     }
-    let (issuer, audience, claim) = (issuer?, audience?, claim?);
+    let origins = section.has("origins").then_some(origins);
     let tokens = jwks.map(|jwks| Tokens { jwks, issuer, audience, claim });
-    Some(Some(Access { users, http, tokens, doorman: doorman?, balancers: balancers?, origins: origins?, next_end }))
+    Some(Access { users, http, tokens, doorman, balancers, origins, next_end })
 }
 
 fn is_here(url: &Url) -> bool {
@@ -221,7 +214,7 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
     let until = section.key("until", "It gets in no more from then on.").optional("2027-01-31T12:00:00Z", |text| {
         rfc3339::parse(text).ok_or_else(|| format!("{text:?} is no time; write for example \"2027-01-31T12:00:00Z\""))
     });
-    if until.flatten().is_some_and(|until| until <= Clock::wall()) {
+    if until.is_some_and(|until| until <= Clock::wall()) {
         // The same text says something else from then on.
         section.note("until", "over");
     }
@@ -238,7 +231,9 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
     let recordings = section
         .key("recordings", "Streams that it may play back, at `/v1/playback` of any agent.")
         .list(&["*"], streams);
-    let (name, password, networks) = (name?, password?, networks?);
+    if !section.are_good(&["name", "password", "networks"]) {
+        return None;
+    }
     let (here, other) = if name.is_some() { ("name", "password") } else { ("password", "name") };
     if name.is_some() != password.is_some() {
         section.refuse(here, format!("stands without {other}; write both, or none for whoever comes from `networks`"));
@@ -258,12 +253,12 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         section.refuse("networks", "holds nothing but load balancers, from whose own addresses no client comes");
         return None;
     }
-    let allowed = [(Action::Publish, publish?), (Action::Read, watch?), (Action::Playback, recordings?)];
+    let allowed = [(Action::Publish, publish), (Action::Read, watch), (Action::Playback, recordings)];
     let permissions: Vec<Permission> = allowed
         .into_iter()
         .flat_map(|(action, paths)| paths.into_iter().map(move |path| Permission { action, path }))
         .collect();
-    if permissions.is_empty() {
+    if permissions.is_empty() && section.are_good(&["publish", "watch", "recordings"]) {
         section.refuse("watch", "is missing, as publish and recordings are: this user may do nothing; write [\"*\"]");
         return None;
     }
@@ -273,7 +268,7 @@ fn user(section: &Section<'_>, balancers: &[Network], is_told: bool) -> Option<(
         ips: ips.iter().map(ToString::to_string).collect(),
         permissions,
     };
-    Some((user, until?))
+    Some((user, until))
 }
 
 /// A balancer that tells nothing leaves its own address, which must let nobody in.

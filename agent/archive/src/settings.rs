@@ -14,8 +14,8 @@ pub struct Archive {
     pub keys: Option<(String, Secret)>,
 }
 
-/// Outer `None`: an error was noted. `has_recordings`: `mediamtx.recording_dir` is set, or this node records nothing.
-pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Option<Option<Archive>> {
+/// `None`: there is no such section, or an error was noted. `has_recordings`: `mediamtx.recording_dir` is set, or this node records nothing.
+pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Option<Archive> {
     section.about(
         "Object storage with S3's protocol, in which [recordings outlive their \
          machine](../guide/cameras.md#recordings-that-outlive-their-machine). Alike on every node.",
@@ -38,10 +38,9 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
         .otherwise("those of the machine's role")
         .optional("AKIA...", word);
     let secret = section.key("secret_key", "Beside `access_key`.").secret("secret_key_file", "...", word);
-    if !section.is_there() {
-        return Some(None);
+    if !section.is_there() || !section.is_good() {
+        return None;
     }
-    let (url, region, key, secret) = (url?, region?, key?, secret?);
     if url.is_none() {
         section.absent_key("url", &format!("is missing; write for example url = {example:?}"));
     }
@@ -53,7 +52,7 @@ pub fn archive(section: &Section<'_>, is_aws: bool, has_recordings: bool) -> Opt
     } else if key.is_none() && !is_aws {
         section.refuse("access_key", "is missing: only with [cloud] driver = \"aws\" a machine has a role of its own");
     }
-    Some(Some(Archive { url: url?, region, keys: key.zip(secret.map(Secret::new)) }))
+    Some(Archive { url: url?, region, keys: key.zip(secret.map(Secret::new)) })
 }
 
 fn bucket(text: &str) -> Result<Url, String> {

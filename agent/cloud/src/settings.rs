@@ -89,14 +89,14 @@ pub fn is_aws(document: &DeTable<'_>) -> bool {
     driver.and_then(|driver| driver.get_ref().as_str()) == Some("aws")
 }
 
-/// Outer `None`: an error was noted. Inner `None`: no cloud. `machine`: where that is for AWS to say.
-pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<Cloud>> {
+/// `None`: no cloud, or an error was noted. `machine`: where that is for AWS to say.
+pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> {
     section.about("What [starts and ends machines](cloud.md). Without it the fleet reports and drains only.");
     let drivers = [("local", Driver::Local), ("exec", Driver::Exec), ("aws", Driver::Aws)];
     let driver = section
         .key("driver", "Processes on this machine, commands of your own, or AWS Auto Scaling groups.")
         .optional_choice(&drivers);
-    let is_aws = driver == Some(Some(Driver::Aws));
+    let is_aws = driver == Some(Driver::Aws);
     let url = section
         .key("url", "Driver `local`: where `mtxfleet local-cloud` listens.")
         .optional("http://127.0.0.1:8770", http_url);
@@ -109,72 +109,66 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Option<
         .key("poll_every", "The orchestrator lists its group so often; with driver `aws` the default is 15 s.")
         .duration("5s", "100ms"..="10m");
     // AWS counts the calls of a whole account. Before the fleet grows the group is listed anew in any case.
-    let poll_every = poll_every.map(|every| if is_aws && !section.has("poll_every") { AWS_POLL_EVERY } else { every });
+    let poll_every = if is_aws && !section.has("poll_every") { AWS_POLL_EVERY } else { poll_every };
     let boot_deadline = section
         .key("boot_deadline", "An instance counts as launching for so long; one without a node after that is replaced.")
         .duration("10m", "1s"..="1d");
-    let replace_at_most = section
+    let at_most = section
         .key("replace_at_most", "Machines replaced in ten minutes: what breaks more of them is not cured by new ones.")
-        .integer(3, 1..=1_000);
+        .integer(3, 1..=1_000) as u32;
     let aws = aws(&section.table("aws"), machine);
 
-    let driver = driver?;
+    if !section.are_good(&["driver"]) {
+        return None;
+    }
     for ((name, its_driver), keys) in drivers.into_iter().zip([&["url"][..], &COMMANDS, &["aws"]]) {
         for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
             section.refuse(key, format!("does nothing without driver = {name:?}; write that, or take it away"));
         }
     }
-    let Some(driver) = driver else { return Some(None) };
-    let driver = match driver {
+    let driver = match driver? {
         Driver::Local => {
-            let url = url?;
-            if url.is_none() {
+            if !section.has("url") {
                 section.absent_key("url", "is missing; write for example url = \"http://127.0.0.1:8770\"");
             }
             CloudDriver::Local { url: url? }
         }
         Driver::Exec => {
-            let (list, grow, end) = (list?, grow?, end?);
             for (key, command) in COMMANDS.iter().zip([&list, &grow, &end]) {
-                if command.is_empty() {
+                if command.is_empty() && section.are_good(&[key]) {
                     section
                         .absent_key(key, &format!("is missing; write for example {key} = [\"/usr/local/bin/{key}\"]"));
                 }
             }
             CloudDriver::Exec { list, grow, end }
         }
-        Driver::Aws => CloudDriver::Aws(Box::new(aws?)),
+        Driver::Aws => CloudDriver::Aws(Box::new(aws)),
     };
-    let (boot_deadline, at_most) = (boot_deadline?, replace_at_most? as u32);
-    Some(Some(Cloud {
+    Some(Cloud {
         driver,
-        growing: CloudSettings { poll_every: poll_every?, boot_deadline },
+        growing: CloudSettings { poll_every, boot_deadline },
         replacing: ReplaceSettings { boot_deadline, at_most, ..ReplaceSettings::default() },
-    }))
+    })
 }
 
-fn aws(section: &Section<'_>, machine: Option<&Machine>) -> Option<AwsCloud> {
+fn aws(section: &Section<'_>, machine: Option<&Machine>) -> AwsCloud {
     section.about(
         "With driver `aws` the metadata service gives what is absent of `node.id`, `advertise`, `zone`, \
          `instance` and `mediamtx.webrtc_public`.",
     );
     let url = |key, meaning| section.key(key, meaning).optional("http://127.0.0.1:8771", http_url);
-    let metadata_url = url("metadata_url", "Another metadata service; also `AWS_EC2_METADATA_SERVICE_ENDPOINT`.");
-    let autoscaling_url = url("autoscaling_url", "Another endpoint than the region's; also `AWS_ENDPOINT_URL`.");
-    let elb_url = url("elb_url", "The same for load balancers.");
-    let target_groups = section
-        .key("target_groups", "That this node is registered in, beside those attached to its Auto Scaling group.")
-        .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
-            true => Ok(text.to_owned()),
-            false => Err(format!("{text:?} is no ARN; write the whole one, arn:aws:elasticloadbalancing:...")),
-        });
-    Some(AwsCloud {
-        metadata_url: metadata_url?,
-        autoscaling_url: autoscaling_url?,
-        elb_url: elb_url?,
-        target_groups: target_groups?,
+    AwsCloud {
+        metadata_url: url("metadata_url", "Another metadata service; also `AWS_EC2_METADATA_SERVICE_ENDPOINT`."),
+        autoscaling_url: url("autoscaling_url", "Another endpoint than the region's; also `AWS_ENDPOINT_URL`."),
+        elb_url: url("elb_url", "The same for load balancers."),
+        target_groups: section
+            .key("target_groups", "That this node is registered in, beside those attached to its Auto Scaling group.")
+            .list(&["arn:aws:elasticloadbalancing:..."], |text| match text.starts_with("arn:") {
+                true => Ok(text.to_owned()),
+                false => Err(format!("{text:?} is no ARN; write the whole one, arn:aws:elasticloadbalancing:...")),
+            }),
         machine: machine.cloned().unwrap_or_else(Machine::not_asked),
-    })
+    }
 }
 
 const AWS_POLL_EVERY: Duration = Duration::from_secs(15);

@@ -55,62 +55,53 @@ impl GossipSection {
 }
 
 /// `node`: `node.advertise`, where that is good.
-pub fn gossip(section: &Section<'_>, node: Option<&str>) -> Option<GossipSection> {
+pub fn gossip(section: &Section<'_>, node: Option<&str>) -> GossipSection {
     section.about("How the nodes know each other.");
     let listen = section
         .key("listen", "UDP. The default is `[::]` where `node.advertise` is an IPv6 address.")
         .text(&listen_for(node, 7946), socket);
-    let advertise = section
-        .key("advertise", "Where other nodes reach it.")
-        .otherwise("`node.advertise` and the port of `listen`")
-        .optional("10.0.0.7:7946", is_host_port);
-    let seeds = section
-        .key(
-            "seeds",
-            "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or \
-             finds them in Redis.",
-        )
-        .list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| {
-            parsed::<Seed>(text).map(|_| text.trim().to_owned())
-        });
-    let interval = section.key("interval", "Time between two rounds.").duration("200ms", "20ms"..="10s");
-    let suspect_phi = section
-        .key(
-            "suspect_phi",
-            "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; \
-             who counts as failed does not depend on it.",
-        )
-        .number(8.0, 1.0..=100.0);
-    let dead_after = section
-        .key(
-            "dead_after",
-            "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node \
-             suspects it, too.",
-        )
-        .duration("4s", "500ms"..="10m");
-    let dead_node_grace = section
-        .key("dead_node_grace", "A dead node is forgotten after this. Longer than `dead_after`.")
-        .duration("15m", "10s"..="7d");
-    let seed_refresh = section
-        .key("seed_refresh", "Names among the seeds are looked up again after this.")
-        .duration("30s", "1s"..="1h");
-    if let (Some(dead_after), Some(grace)) = (dead_after, dead_node_grace)
-        && grace <= dead_after
-    {
+    let gossip = GossipSection {
+        listen,
+        advertise: section
+            .key("advertise", "Where other nodes reach it.")
+            .otherwise("`node.advertise` and the port of `listen`")
+            .optional("10.0.0.7:7946", is_host_port)
+            .unwrap_or_else(|| host_port(node.unwrap_or_default(), listen.port())),
+        seeds: section
+            .key(
+                "seeds",
+                "Members to begin with, as `HOST:PORT` or SRV names. With none this node waits for others to come, or \
+                 finds them in Redis.",
+            )
+            .list(&["10.0.0.5:7946", "_gossip._udp.fleet.example"], |text| {
+                parsed::<Seed>(text).map(|_| text.trim().to_owned())
+            }),
+        interval: section.key("interval", "Time between two rounds.").duration("200ms", "20ms"..="10s"),
+        suspect_phi: section
+            .key(
+                "suspect_phi",
+                "Leave it as it is. With a higher value a node whose heartbeats are late is gossiped with for longer; \
+                 who counts as failed does not depend on it.",
+            )
+            .number(8.0, 1.0..=100.0),
+        dead_after: section
+            .key(
+                "dead_after",
+                "A node that is [suspected](../guide/health.md#dead-nodes) for so long is dead, if another node \
+                 suspects it, too.",
+            )
+            .duration("4s", "500ms"..="10m"),
+        dead_node_grace: section
+            .key("dead_node_grace", "A dead node is forgotten after this. Longer than `dead_after`.")
+            .duration("15m", "10s"..="7d"),
+        seed_refresh: section
+            .key("seed_refresh", "Names among the seeds are looked up again after this.")
+            .duration("30s", "1s"..="1h"),
+    };
+    if gossip.dead_node_grace <= gossip.dead_after && section.are_good(&["dead_after", "dead_node_grace"]) {
         section.refuse("dead_node_grace", "must be longer than gossip.dead_after, or the dead are forgotten first");
     }
-    let listen = listen?;
-    let advertise = advertise?.or_else(|| node.map(|node| host_port(node, listen.port())));
-    Some(GossipSection {
-        listen,
-        advertise: advertise?,
-        seeds: seeds?,
-        interval: interval?,
-        suspect_phi: suspect_phi?,
-        dead_after: dead_after?,
-        dead_node_grace: dead_node_grace?,
-        seed_refresh: seed_refresh?,
-    })
+    gossip
 }
 
 /// This machine's own name, looked up once: an address of it is what gossip carries.

@@ -19,7 +19,7 @@ pub struct HttpSection {
     pub worker_tokens: Vec<Secret>,
 }
 
-/// `node`: `node.advertise`, where that is good.
+/// `node`: `node.advertise`, where that is good. `None`: it cannot be read.
 pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     section.about("The agent's own [HTTP API](http-api.md).");
     let listen = section
@@ -50,25 +50,19 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
         )
         .optional("/etc/mtxfleet/tls.crt", beside);
     let key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
-    let tls = match (tls_listen?, certificate?, key?) {
+    let tls = match (tls_listen, certificate, key) {
         (None, None, None) => None,
         (Some(listen), Some(certificate), Some(key)) => Some((listen, CertificateFiles { certificate, key })),
+        _ if !section.are_good(&["tls_listen", "certificate", "certificate_key"]) => None,
         _ => {
             section.refuse("tls_listen", "stands with certificate and certificate_key; write all three or none");
-            return None;
+            None
         }
     };
-    let listen = listen?;
     // Without a good [node] the file is refused; where its agent listens is asked all the same.
     let host = node.map_or_else(|| listen.to_string(), |node| host_port(node, listen.port()));
-    let reached = Url::parse(&format!("http://{host}")).ok();
-    Some(HttpSection {
-        listen,
-        tls,
-        advertise: advertise?.or(reached)?,
-        tokens: tokens?,
-        worker_tokens: worker_tokens?,
-    })
+    let advertise = advertise.or_else(|| Url::parse(&format!("http://{host}")).ok())?;
+    section.is_good().then_some(HttpSection { listen, tls, advertise, tokens, worker_tokens })
 }
 
 /// Short ones can be tried out over the network.

@@ -118,7 +118,7 @@ fn tokens() -> HttpSettings {
 /// Who lets in whom these lines of `[access]` name.
 fn doorman(access: &str) -> Arc<mtxfleet_access::Doorman> {
     install_crypto();
-    let read = |root: &section::Section<'_>| mtxfleet_access::settings::access(&root.table("access"), false);
+    let read = |root: section::Section<'_>| mtxfleet_access::settings::access(&root.table("access"), false);
     let access = section::read(access, "agent.toml", read).expect("good");
     Arc::new(mtxfleet_access::Doorman::new(access.as_ref(), Vec::new()).expect("made"))
 }

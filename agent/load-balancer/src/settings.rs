@@ -18,7 +18,7 @@ pub struct Balancer {
 }
 
 /// `node`: `node.advertise`, where that is good.
-pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Option<Balancer> {
+pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Balancer {
     let names = section
         .key(
             "names",
@@ -34,33 +34,26 @@ pub fn balancer(section: &Section<'_>, node: Option<&str>) -> Option<Balancer> {
         )
         .list(&["10.0.0.3"], |text| text.parse::<Network>());
     let section = section.table("haproxy");
-    let agent_check = section
-        .key("agent_check", "Where HAProxy's agent checks are answered; `[::]` as for gossip.")
-        .text(&listen_for(node, 8790), socket);
-    let expected_pollers = section
-        .key(
-            "expected_pollers",
-            "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for \
-             those that asked three times in a row, and 10 s for whoever connected.",
-        )
-        .list(&["lb-1/distribution_rtsp/dist-1"], |text| {
-            let text = text.trim();
-            if text.is_empty() {
-                Err("holds an empty name; write what agent-send says, such as \"lb-1/distribution_rtsp/dist-1\""
-                    .to_owned())
-            } else {
-                Ok(text.to_owned())
-            }
-        });
-    let quiet =
-        section.key("quiet", "And then until no new session has come for so long.").duration("1s", "0s"..="10m");
-    Some(Balancer {
-        names: names?,
-        addresses: addresses?,
-        agent_check: agent_check?,
-        expected_pollers: expected_pollers?,
-        quiet: quiet?,
-    })
+    Balancer {
+        names,
+        addresses,
+        agent_check: section
+            .key("agent_check", "Where HAProxy's agent checks are answered; `[::]` as for gossip.")
+            .text(&listen_for(node, 8790), socket),
+        expected_pollers: section
+            .key(
+                "expected_pollers",
+                "First lines of `agent-send`: phase 2 of a drain waits for each to ask again. With none it waits for \
+                 those that asked three times in a row, and 10 s for whoever connected.",
+            )
+            .list(&["lb-1/distribution_rtsp/dist-1"], poller),
+        quiet: section.key("quiet", "And then until no new session has come for so long.").duration("1s", "0s"..="10m"),
+    }
+}
+
+fn poller(text: &str) -> Result<String, String> {
+    let wrong = "holds an empty name; write what agent-send says, such as \"lb-1/distribution_rtsp/dist-1\"";
+    if text.trim().is_empty() { Err(wrong.to_owned()) } else { Ok(text.trim().to_owned()) }
 }
 
 fn host_name(text: &str) -> Result<String, String> {

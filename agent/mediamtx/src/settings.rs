@@ -74,7 +74,7 @@ impl MediaMtxSection {
     }
 }
 
-pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
+pub fn mediamtx(section: &Section<'_>) -> MediaMtxSection {
     section.about("The server beside this agent.");
     let api =
         section.key("api", "MediaMTX's control API.").text("http://127.0.0.1:9997", |text| match http_url(text)? {
@@ -86,11 +86,10 @@ pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
     let playback =
         section.key("playback", "Its playback server, on ingestion nodes.").text("http://127.0.0.1:9996", http_url);
     let rtsp = section.key("rtsp", "Where the agent itself reads from it.").text("127.0.0.1:8554", is_host_port);
-    let rtsp_port = rtsp.as_deref().map_or(8554, port_of);
     let advertise_rtsp_port = section
         .key("advertise_rtsp_port", "Port of its RTSP server as others reach it at `node.advertise`.")
         .otherwise("port of `rtsp`")
-        .integer(rtsp_port.into(), 1..=65_535);
+        .integer(port_of(&rtsp).into(), 1..=65_535) as u16;
     let user = section
         .key("user", "For its API, where a file of your own asks for another user than the fleet's.")
         .optional("fleet", not_empty);
@@ -135,7 +134,7 @@ pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
              without a shell, for 25 s at most.",
         )
         .list(&["systemctl", "restart", "mediamtx"], not_empty);
-    let restart_back_off = section
+    let back_off = section
         .key(
             "restart_back_off",
             "From the first restart to the second; three times as long to the third and last. Without a command, \
@@ -145,28 +144,23 @@ pub fn mediamtx(section: &Section<'_>) -> Option<MediaMtxSection> {
     let disk_patience = section
         .key("disk_patience", "With a full disk the node asks to be replaced after so long.")
         .duration("10m", "1s"..="1d");
-    let restart_command = restart_command?;
-    Some(MediaMtxSection {
-        api: api?,
-        metrics: metrics?,
-        playback: playback?,
-        rtsp: rtsp?,
-        advertise_rtsp_port: advertise_rtsp_port? as u16,
-        credentials: user?.zip(password?).map(|(user, password)| Credentials { user, password }),
-        sample_every: sample_every?,
-        timeout: timeout?,
-        capacity: capacity?,
-        rtsp_readers: rtsp_readers?,
-        rendered: rendered?,
-        recording_dir: recording_dir?,
-        min_disk_free: min_disk_free?,
-        health: HealthSettings {
-            can_restart: !restart_command.is_empty(),
-            back_off: restart_back_off?,
-            disk_patience: disk_patience?,
-        },
+    MediaMtxSection {
+        api,
+        metrics,
+        playback,
+        rtsp,
+        advertise_rtsp_port,
+        credentials: user.zip(password).map(|(user, password)| Credentials { user, password }),
+        sample_every,
+        timeout,
+        capacity,
+        rtsp_readers,
+        rendered,
+        recording_dir,
+        min_disk_free,
+        health: HealthSettings { can_restart: !restart_command.is_empty(), back_off, disk_patience },
         restart_command,
-    })
+    }
 }
 
 /// Of a `host:port` that was checked.

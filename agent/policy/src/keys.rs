@@ -58,48 +58,42 @@ pub(crate) static KEYS: [Key; 19] = [
     key("cpu_limit", Field::Share(|p| &mut p.cpu_limit), "mean share of all cores above which the cluster grows by a fifth, and no node goes; 0: CPU is not looked at"),
 ];
 
-/// What of a policy stands in a section; `policy` has the defaults. `None`: an error was noted. `shown_min` is how the
+/// Puts what stands in a section into `policy`, which has the defaults; false where an error was noted. `shown_min` is how the
 /// documentation calls the default of `min`.
-pub(super) fn read(section: &Section<'_>, mut policy: Policy, shown_min: &str) -> Option<Policy> {
-    let mut is_good = true;
-    for key in &KEYS {
-        is_good &= key.read(section, &mut policy, shown_min).is_some();
-    }
-    is_good.then_some(policy)
+pub(super) fn read(section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> bool {
+    KEYS.iter().for_each(|key| key.read(section, policy, shown_min));
+    section.are_good(&KEYS.each_ref().map(|key| key.name))
 }
 
 impl Key {
-    fn read(&self, section: &Section<'_>, policy: &mut Policy, shown_min: &str) -> Option<()> {
+    fn read(&self, section: &Section<'_>, policy: &mut Policy, shown_min: &str) {
         let key = section.key(self.name, self.meaning);
         match &self.field {
             Field::Nodes(at) => {
                 let key = if self.name == "min" { key.otherwise(shown_min) } else { key };
-                *at(policy) = key.integer(u64::from(*at(policy)), 1..=1000)? as u32;
+                *at(policy) = key.integer(u64::from(*at(policy)), 1..=1000) as u32;
             }
             Field::MostNodes(at) => {
-                let step = key.integer(at(policy).unwrap_or(0).into(), 0..=1000)? as u32;
+                let step = key.integer(at(policy).unwrap_or(0).into(), 0..=1000) as u32;
                 *at(policy) = Some(step).filter(|step| *step > 0);
             }
-            Field::Number(at, range) => *at(policy) = key.number(*at(policy), range.clone())?,
+            Field::Number(at, range) => *at(policy) = key.number(*at(policy), range.clone()),
             Field::Share(at) => {
-                let share = key.number(at(policy).unwrap_or(0.0), 0.0..=1.0)?;
+                let share = key.number(at(policy).unwrap_or(0.0), 0.0..=1.0);
                 *at(policy) = Some(share).filter(|share| *share > 0.0);
             }
-            Field::Time(at) => {
-                *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d")?;
-            }
+            Field::Time(at) => *at(policy) = key.duration(&units::show_duration(*at(policy)), "0s"..="1d"),
             Field::Carries(metric, range) => {
                 if let Some(per_node) = carried(policy, *metric) {
-                    *per_node = key.number(*per_node, range.clone())?;
+                    *per_node = key.number(*per_node, range.clone());
                 }
             }
             Field::CarriesBits(metric) => {
                 if let Some(per_node) = carried(policy, *metric) {
-                    *per_node = key.bitrate(&show_bits(*per_node))?.0 as f64;
+                    *per_node = key.bitrate(&show_bits(*per_node)).0 as f64;
                 }
             }
         }
-        Some(())
     }
 
     /// Sets it in a policy that is simulated. The policy is as it was when this fails.

@@ -4,49 +4,49 @@ mod keys;
 pub mod simulate;
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
 
 use mtxfleet_leader::engine::{Policy, Schedule};
-use mtxfleet_settings::section::{Reader, Section};
+use mtxfleet_settings::section::{self, Section};
 use mtxfleet_settings::{ConfigErrors, units};
 use mtxfleet_wire::Role;
 
 /// The policy in `[ingestion]` or `[distribution]`; what does not stand there is as in `policy`. At least `least` nodes are to
 /// stay in service whoever drains one, as `cluster.min_ROLE` says; `None`: nobody knows how many.
-pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Option<u32>) -> Option<Policy> {
+pub fn policy(section: &Section<'_>, role: Role, mut policy: Policy, least: Option<u32>) -> Policy {
     section.about("How this cluster is [sized](simulate.md#the-rule).");
     let least_key = format!("cluster.min_{role}");
     policy.min = least.unwrap_or(policy.min).max(1);
-    let policy = keys::read(section, policy, &format!("`{least_key}`"));
-    let schedule = |section: &Section<'_>| schedule(section, 1..=1000, 0.0..=1000.0);
-    let schedules = section.tables("schedule").iter().map(schedule).collect::<Option<Vec<_>>>();
-    let policy = Policy { schedules: schedules?, ..policy? };
+    let has_good_keys = keys::read(section, &mut policy, &format!("`{least_key}`"));
+    let tables = section.tables("schedule");
+    policy.schedules = tables.iter().filter_map(|table| schedule(table, 1..=1000, 0.0..=1000.0)).collect();
+    if !has_good_keys || !tables.iter().all(Section::is_good) {
+        return policy;
+    }
     let under = |min: u32| least.filter(|least| min < *least);
     if let Some(least) = under(policy.min) {
         let problem =
             format!("{} is below {least_key}, {least}, under which no drain is admitted; raise it", policy.min);
         section.refuse("min", problem);
-        return None;
+        return policy;
     }
     for schedule in &policy.schedules {
         if let Some(least) = schedule.min.and_then(under) {
             let problem =
                 format!("{:?}: its min is below {least_key}, {least}, under which no drain is admitted", schedule.name);
             section.refuse("schedule", problem);
-            return None;
+            return policy;
         }
     }
-    let errors = policy.errors();
-    for error in &errors {
+    for error in policy.errors() {
         // The key that the file has, when two do not fit each other.
         let key = match error.key {
             "min" if !section.has("min") => "max",
             "schedules" => "schedule",
             key => key,
         };
-        section.refuse(key, error.problem.clone());
+        section.refuse(key, error.problem);
     }
-    errors.is_empty().then_some(policy)
+    policy
 }
 
 /// `[[ingestion.schedule]]`, `[[distribution.schedule]]`. `nodes` and `spare`: what may be written.
@@ -69,16 +69,8 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
     let max = section.key("max", "The same.").optional_integer(nodes);
     let spare = section.key("spare", "The same.").optional_number(spare);
     let inhibit_scale_down = section.key("inhibit_scale_down", "Nothing shrinks while it holds.").flag(false);
-    Some(Schedule {
-        name: name?,
-        cron: cron?,
-        time_zone: time_zone?,
-        lasts: lasts?,
-        min: min?.map(|nodes| nodes as u32),
-        max: max?.map(|nodes| nodes as u32),
-        spare: spare?,
-        inhibit_scale_down: inhibit_scale_down?,
-    })
+    let (min, max) = (min.map(|nodes| nodes as u32), max.map(|nodes| nodes as u32));
+    Some(Schedule { name: name?, cron: cron?, time_zone, lasts: lasts?, min, max, spare, inhibit_scale_down })
 }
 
 /// One role's policy out of an agent's configuration, of which nothing else is looked at; it may have no more than that
@@ -87,7 +79,7 @@ fn schedule(section: &Section<'_>, nodes: RangeInclusive<u64>, spare: RangeInclu
 /// # Errors
 /// Every error of the section.
 fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Result<Policy, ConfigErrors> {
-    read_part(text, file_name, |root| {
+    section::read(text, file_name, |root| {
         let cluster = root.table("cluster");
         let min = match role {
             Role::Ingestion => "min_ingestion",
@@ -95,12 +87,14 @@ fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Resul
         };
         // A section alone says nothing of the cluster; in a whole file the key has its default.
         let least = cluster.is_there().then(|| cluster.key(min, "").integer(defaults.min.into(), 0..=1000));
-        cluster.ignore();
+        let least = least.filter(|_| cluster.is_good());
         let section = root.table(role.as_str());
+        cluster.ignore();
+        root.ignore();
         if role == Role::Distribution {
             section.leave(&["source", "relay_max_streams"]);
         }
-        policy(&section, role, defaults, least.flatten().map(|nodes| nodes as u32))
+        policy(&section, role, defaults, least.map(|nodes| nodes as u32))
     })
 }
 
@@ -110,16 +104,9 @@ fn policy_of(text: &str, file_name: &str, role: Role, defaults: Policy) -> Resul
 /// All that cannot be read of them. What they are worth is for [`Policy::errors`] to say.
 fn schedules(text: &str, file_name: &str) -> Result<Vec<Schedule>, ConfigErrors> {
     let any = |section: &Section<'_>| schedule(section, 0..=u32::MAX.into(), f64::MIN..=f64::MAX);
-    read_part(text, file_name, |root| Some(root.tables("schedules").iter().filter_map(any).collect()))
-}
-
-/// What `read` asks for of a text that is valid TOML; other keys at its top are not looked at.
-fn read_part<T>(text: &str, file_name: &str, read: impl FnOnce(&Section<'_>) -> Option<T>) -> Result<T, ConfigErrors> {
-    let (document, _) = toml::de::DeTable::parse_recoverable(text);
-    let reader = Reader::new(text, PathBuf::new());
-    let root = reader.root(document.get_ref());
-    let part = read(&root);
-    root.ignore();
-    let errors = reader.finish();
-    part.filter(|_| errors.is_empty()).ok_or_else(|| ConfigErrors::new(file_name, errors))
+    section::read(text, file_name, |root| {
+        let tables = root.tables("schedules");
+        root.ignore();
+        tables.iter().filter_map(any).collect()
+    })
 }

@@ -48,7 +48,7 @@ impl RegistrySection {
     }
 }
 
-pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
+pub fn registry(section: &Section<'_>) -> RegistrySection {
     section.about("[Redis](registry.md), where orchestrators are elected and the outside world sees the fleet.");
     let url = section
         .key(
@@ -72,44 +72,42 @@ pub fn registry(section: &Section<'_>) -> Option<RegistrySection> {
              `basicConstraints=critical,CA:FALSE` and a `subjectAltName`.",
         )
         .optional("/etc/mtxfleet/redis-ca.pem", |text| path(text).map(|path| section.folder().join(path)));
-    if let (Some(url), Some(Some(file))) = (&url, &authority) {
+    if let Some(file) = authority.as_ref().filter(|_| section.are_good(&["url"])) {
         match url.as_ref().map(|url| Redis::open(url.expose(), Some(file))) {
             None => section.refuse("authority", "does nothing without registry.url; write that, or take it away"),
             Some(opened) => _ = opened.map_err(|error| section.refuse("authority", error.to_string())),
         }
     }
-    let timeout =
-        section.key("timeout", "Bound on a connection attempt and on each command.").duration("2s", "100ms"..="1m");
-    let event_log_length = section.key("event_log_length", "Events kept, about.").integer(10_000, 100..=10_000_000);
-    let lease_ttl = section
-        .key(
-            "lease_ttl",
-            "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and \
-             a second. With a `[cloud]` 5 s at least.",
-        )
-        .duration("6s", "1s"..="1m");
-    let wait_replicas = section
-        .key(
-            "wait_replicas",
-            "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and \
-             has two replicas: with one, nobody leads while that is away.",
-        )
-        .integer(0, 0..=16);
-    Some(RegistrySection {
-        url: url?,
-        authority: authority?,
-        timeout: timeout?,
-        event_log_length: event_log_length? as usize,
-        lease_ttl: lease_ttl?,
-        wait_replicas: wait_replicas? as u32,
-    })
+    RegistrySection {
+        url,
+        authority,
+        timeout: section
+            .key("timeout", "Bound on a connection attempt and on each command.")
+            .duration("2s", "100ms"..="1m"),
+        event_log_length: section.key("event_log_length", "Events kept, about.").integer(10_000, 100..=10_000_000)
+            as usize,
+        lease_ttl: section
+            .key(
+                "lease_ttl",
+                "How long an orchestrator's lease lasts, alike on all nodes: a killed one is followed within this and \
+                 a second. With a `[cloud]` 5 s at least.",
+            )
+            .duration("6s", "1s"..="1m"),
+        wait_replicas: section
+            .key(
+                "wait_replicas",
+                "Replicas that must have a lease before its holder acts. Set 1 where Redis fails over by itself and \
+                 has two replicas: with one, nobody leads while that is away.",
+            )
+            .integer(0, 0..=16) as u32,
+    }
 }
 
 /// Nobody begins a call to a cloud that might outlast the lease: with a shorter one nothing would ever be launched.
-pub fn lease_outlasts_calls(section: &Section<'_>, registry: Option<&RegistrySection>) {
+pub fn lease_outlasts_calls(section: &Section<'_>, registry: &RegistrySection) {
     // It is renewed every quarter of it, and Redis may take a moment.
     let least = CALL_WITHIN + Duration::from_secs(2);
-    if registry.is_some_and(|registry| registry.lease_ttl < least) {
+    if registry.lease_ttl < least {
         let why = format!("must be {}s or longer where a [cloud] is: its calls take a part of it", least.as_secs());
         section.refuse("lease_ttl", why);
     }

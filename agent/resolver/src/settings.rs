@@ -50,7 +50,7 @@ impl Distribution {
     }
 }
 
-pub fn resolver(section: &Section<'_>) -> Option<ResolverSection> {
+pub fn resolver(section: &Section<'_>) -> ResolverSection {
     section.about("Tells MediaMTX on a distribution node where a stream lives.");
     let on_loopback = |text: &str| match socket(text)? {
         address if address.ip().is_loopback() => Ok(address),
@@ -68,14 +68,13 @@ pub fn resolver(section: &Section<'_>) -> Option<ResolverSection> {
              s.",
         )
         .duration("8s", "0s"..="9500ms");
-    let max_connections = section
+    let connections = section
         .key("max_connections", "Those beyond are closed at once. Three quarters of them may wait for an owner.")
-        .integer(1024, 1..=65_536);
-    let limits = ResolverLimits { hold: hold?, connections: max_connections? as usize, ..ResolverLimits::default() };
-    Some(ResolverSection { listen: listen?, limits })
+        .integer(1024, 1..=65_536) as usize;
+    ResolverSection { listen, limits: ResolverLimits { hold, connections, ..ResolverLimits::default() } }
 }
 
-pub fn distribution(section: &Section<'_>) -> Option<Distribution> {
+pub fn distribution(section: &Section<'_>) -> Distribution {
     let source = section
         .key(
             "source",
@@ -85,6 +84,6 @@ pub fn distribution(section: &Section<'_>) -> Option<Distribution> {
         .choice(&[("redirect", Source::Redirect), ("relay", Source::Relay)]);
     let relay_max_streams = section
         .key("relay_max_streams", "Streams relayed at a time; further ones are redirected.")
-        .integer(500, 1..=10_000);
-    Some(Distribution { source: source?, relay_max_streams: relay_max_streams? as usize })
+        .integer(500, 1..=10_000) as usize;
+    Distribution { source, relay_max_streams }
 }

@@ -1,4 +1,5 @@
-//! One table of the file, read key by key. Errors are noted and reading goes on; `None` says that one was.
+//! One table of the file, read key by key. Errors are noted and reading goes on, with fallbacks: what was read of a text
+//! with errors is not to be used.
 
 mod key;
 mod secrets;
@@ -49,7 +50,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn root(&'a self, table: &'a DeTable<'a>) -> Section<'a> {
-        Section { reader: self, table: Some(table), path: String::new(), at: None, known: RefCell::default() }
+        Section::new(self, Some(table), String::new(), None)
     }
 
     pub const fn text(&self) -> &'a str {
@@ -100,16 +101,14 @@ impl<'a> Reader<'a> {
 ///
 /// # Errors
 /// Every error of the text.
-pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(&Section<'_>) -> Option<T>) -> Result<T, ConfigErrors> {
+pub fn read<T>(text: &str, file_name: &str, read: impl FnOnce(Section<'_>) -> T) -> Result<T, ConfigErrors> {
     let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
     let (document, syntax) = DeTable::parse_recoverable(text);
     let reader = Reader::new(text, folder);
     syntax.iter().for_each(|error| reader.syntax(error));
-    let value = read(&reader.root(document.get_ref()));
-    match (value, reader.finish()) {
-        (Some(value), errors) if errors.is_empty() => Ok(value),
-        (_, errors) => Err(ConfigErrors::new(file_name, errors)),
-    }
+    let value = read(reader.root(document.get_ref()));
+    let errors = reader.finish();
+    if errors.is_empty() { Ok(value) } else { Err(ConfigErrors::new(file_name, errors)) }
 }
 
 /// Every key that `read` asks for, with what it says of it.
@@ -127,9 +126,15 @@ pub struct Section<'a> {
     path: String,
     at: Option<Range<usize>>,
     known: RefCell<Vec<&'static str>>,
+    /// Keys of which an error was noted.
+    refused: RefCell<Vec<String>>,
 }
 
 impl<'a> Section<'a> {
+    fn new(reader: &'a Reader<'a>, table: Option<&'a DeTable<'a>>, path: String, at: Option<Range<usize>>) -> Self {
+        Self { reader, table, path, at, known: RefCell::default(), refused: RefCell::default() }
+    }
+
     /// What the section is for, as the reference says it above its keys.
     pub fn about(&self, text: &'static str) {
         self.entry(|entry| entry.about = text);
@@ -178,7 +183,7 @@ impl<'a> Section<'a> {
     /// What stands under this key as a section, which is absent where that is no table.
     fn below(&self, key: &str, value: Option<&'a Spanned<DeValue<'a>>>) -> Section<'a> {
         let (table, at) = (value.and_then(|value| value.get_ref().as_table()), value.map(Spanned::span));
-        Section { reader: self.reader, table, path: self.path_of(key), at, known: RefCell::default() }
+        Section::new(self.reader, table, self.path_of(key), at)
     }
 
     fn written(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
@@ -195,6 +200,16 @@ impl<'a> Section<'a> {
         self.table.is_some_and(|table| table.contains_key(key))
     }
 
+    /// No error was noted of these keys, so that none of them gave a fallback: asked before their values are judged together.
+    pub fn are_good(&self, keys: &[&str]) -> bool {
+        !self.refused.borrow().iter().any(|key| keys.contains(&key.as_str()))
+    }
+
+    /// The same of all keys that were read so far.
+    pub fn is_good(&self) -> bool {
+        self.refused.borrow().is_empty()
+    }
+
     /// What stands under this key means this now, by which it is compared.
     pub fn note(&self, key: &str, means: &str) {
         self.reader.values.borrow_mut().note(self.path_of(key), means);
@@ -208,10 +223,12 @@ impl<'a> Section<'a> {
 
     /// A required key that may stand under either of two names, and stands under none.
     pub fn absent_key(&self, key: &str, problem: &str) {
+        self.refused.borrow_mut().push(key.to_owned());
         self.reader.note(self.at.clone(), self.path_of(key), problem.to_owned(), true);
     }
 
     fn wrong(&self, key: &str, at: Option<Range<usize>>, problem: String) {
+        self.refused.borrow_mut().push(key.to_owned());
         self.reader.note(at, self.path_of(key), problem, false);
     }
 

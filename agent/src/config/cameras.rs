@@ -25,13 +25,13 @@ pub enum InventorySource {
     Fleet,
 }
 
-/// Outer `None`: an error was noted. Inner `None`: no inventory is named. `of_fleet`: there are cameras in the fleet's settings.
+/// `None`: no inventory is named, or an error was noted. `of_fleet`: there are cameras in the fleet's settings.
 pub(super) fn cameras(
     section: &Section<'_>,
     role: Option<Role>,
     has_registry: bool,
     of_fleet: bool,
-) -> Option<Option<Cameras>> {
+) -> Option<Cameras> {
     section.about(
         "Ingestion nodes only: where the cameras stand that the fleet [pulls](../guide/cameras.md), and how \
          they move.",
@@ -56,7 +56,9 @@ pub(super) fn cameras(
              keyframe on: choose more than the time between two.",
         )
         .duration("3s", "0s"..="10m");
-    let (file, redis) = (file?, redis?);
+    if !section.are_good(&["file", "redis"]) {
+        return None;
+    }
     if file.is_some() && redis {
         section.refuse("redis", "stands beside cameras.file; keep one of the two");
         return None;
@@ -69,13 +71,11 @@ pub(super) fn cameras(
         Some(file) => InventorySource::File(file),
         None if redis => InventorySource::Redis,
         None if of_fleet && role == Some(Role::Ingestion) => InventorySource::Fleet,
-        None => return Some(None),
+        None => return None,
     };
     if role == Some(Role::Distribution) {
         let key = if redis { "redis" } else { "file" };
         section.refuse(key, "only ingestion nodes pull cameras; take [cameras] away here");
-        return None;
     }
-    let settings = CameraSettings { settle: settle?, let_go_after: let_go_after? };
-    Some(Some(Cameras { inventory, password_dir: password_dir?, settings }))
+    Some(Cameras { inventory, password_dir, settings: CameraSettings { settle, let_go_after } })
 }

@@ -70,21 +70,8 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
     let id = section
         .key("id", "Unique in the fleet, and the same after a restart: up to 128 of `A-Z a-z 0-9 . _ - ~`.")
         .otherwise("the machine's name")
-        .optional("dist-1", parsed::<NodeId>)
-        .and_then(|id| {
-            id.or_else(|| {
-                let named = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
-                if named.is_some() {
-                    return named;
-                }
-                let name = sysinfo::System::host_name().unwrap_or_default();
-                NodeId::new(name)
-                    .map_err(|error| {
-                        section.refuse("id", format!("the machine's name does not do: {error}; set node.id"))
-                    })
-                    .ok()
-            })
-        });
+        .optional("dist-1", parsed::<NodeId>);
+    let id = if section.has("id") { id } else { machines_name(section, machine) };
     let role = section
         .key("role", "Cameras publish to ingestion nodes; viewers and workers read from distribution nodes.")
         .required_choice(&[("distribution", Role::Distribution), ("ingestion", Role::Ingestion)]);
@@ -97,7 +84,7 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
          be loopback on the node itself, as Debian has it for a machine's own.",
     );
     let advertise = match machine {
-        Some(machine) => advertise.optional("10.0.0.7", host).map(|own| own.unwrap_or_else(|| machine.address.clone())),
+        Some(machine) => advertise.optional("10.0.0.7", host).or_else(|| Some(machine.address.clone())),
         None => advertise.required("10.0.0.7", host),
     };
     let default = "`MTXFLEET_INSTANCE` in the environment";
@@ -105,28 +92,24 @@ pub(super) fn node(section: &Section<'_>, machine: Option<&Machine>) -> Option<N
         .key("instance", "What the cloud calls this machine: it ties the node to an instance of its group.")
         .otherwise(default)
         .optional("i-0abc", parsed::<InstanceId>);
-    let instance = instance.and_then(|instance| match (instance, std::env::var(INSTANCE)) {
-        (None, Ok(text)) if !text.is_empty() => InstanceId::new(text)
-            .map(Some)
+    let instance = match std::env::var(INSTANCE) {
+        Ok(text) if !text.is_empty() && !section.has("instance") => InstanceId::new(text)
             .map_err(|error| section.refuse("instance", format!("{INSTANCE} in the environment does not do: {error}")))
             .ok(),
-        (instance, _) => Some(instance.or_else(|| Some(machine?.instance.clone()))),
-    });
-    let zone = zone.map(|zone| match machine {
-        Some(machine) if zone.is_empty() => machine.zone.clone(),
-        _ => zone,
-    });
-    Some(NodeSection {
-        id: id?,
-        role: role?,
-        zone: zone?,
-        state_dir: state_dir?,
-        advertise: advertise?,
-        instance: instance?,
-    })
+        _ => instance.or_else(|| Some(machine?.instance.clone())),
+    };
+    let zone = machine.filter(|_| zone.is_empty()).map_or(zone, |machine| machine.zone.clone());
+    Some(NodeSection { id: id?, role: role?, zone, state_dir, advertise: advertise?, instance })
 }
 
-pub(super) fn state_dir(section: &Section<'_>) -> Option<PathBuf> {
+/// What its cloud calls it, or else what it calls itself.
+fn machines_name(section: &Section<'_>, machine: Option<&Machine>) -> Option<NodeId> {
+    let in_cloud = machine.and_then(|machine| NodeId::new(machine.instance.as_str()).ok());
+    let name = in_cloud.map_or_else(|| NodeId::new(sysinfo::System::host_name().unwrap_or_default()), Ok);
+    name.map_err(|error| section.refuse("id", format!("the machine's name does not do: {error}; set node.id"))).ok()
+}
+
+pub(super) fn state_dir(section: &Section<'_>) -> PathBuf {
     section
         .key(
             "state_dir",
@@ -136,6 +119,7 @@ pub(super) fn state_dir(section: &Section<'_>) -> Option<PathBuf> {
         .text("/var/lib/mtxfleet", path)
 }
 
+/// `None` where an error was noted: other sections are judged by this one.
 pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     section.about("The fleet that it belongs to. Alike on every node.");
     let name = section
@@ -152,7 +136,7 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
              `openssl rand -hex 32` makes one.",
         )
         .secret("key_file", "8f3a...", ClusterKey::from_hex);
-    if key.is_some_and(|key| key.is_none()) {
+    if !section.has("key") && !section.has("key_file") {
         section.absent_key("key", "is missing; write the 64 hexadecimal digits of openssl rand -hex 32, or key_file");
     }
     let next_key = section
@@ -164,8 +148,9 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
             "Ingestion nodes that must stay in service: a drain that would leave fewer is refused without \
              `--force`.",
         )
-        .integer(1, 0..=1000);
-    let min_distribution = section.key("min_distribution", "The same for distribution nodes.").integer(2, 0..=1000);
+        .integer(1, 0..=1000) as u32;
+    let min_distribution =
+        section.key("min_distribution", "The same for distribution nodes.").integer(2, 0..=1000) as u32;
     let starts_closed = section
         .key(
             "starts_closed",
@@ -183,8 +168,8 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
     let strict = section
         .key("strict", "The [rules of a new fleet](../security.md#a-strict-fleet).")
         .otherwise("`starts_strict`")
-        .optional_flag();
-    let strict = strict.zip(starts_strict).map(|(strict, starts)| strict.unwrap_or(starts));
+        .optional_flag()
+        .unwrap_or(starts_strict);
     let tls = section
         .key(
             "tls",
@@ -192,15 +177,8 @@ pub(super) fn cluster(section: &Section<'_>) -> Option<Cluster> {
              HLS, WHEP and RTMP, too, which then only `mtxfleet balancer` reaches.",
         )
         .otherwise("`on` where `strict`, else `off`")
-        .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)]);
-    Some(Cluster {
-        name: name?,
-        key: key??,
-        next_key: next_key?,
-        min_ingestion: min_ingestion? as u32,
-        min_distribution: min_distribution? as u32,
-        starts_closed: starts_closed?,
-        strict: strict?,
-        tls: tls?.unwrap_or(if strict? { ClusterTls::On } else { ClusterTls::Off }),
-    })
+        .optional_choice(&[("on", ClusterTls::On), ("all", ClusterTls::All), ("off", ClusterTls::Off)])
+        .unwrap_or(if strict { ClusterTls::On } else { ClusterTls::Off });
+    let (name, key) = name.zip(key).filter(|_| section.is_good())?;
+    Some(Cluster { name, key, next_key, min_ingestion, min_distribution, starts_closed, strict, tls })
 }

@@ -15,7 +15,7 @@ pub enum LogFormat {
     Json,
 }
 
-pub(super) fn log(section: &Section<'_>) -> Option<Log> {
+pub(super) fn log(section: &Section<'_>) -> Log {
     let level = section
         .key(
             "level",
@@ -34,5 +34,5 @@ pub(super) fn log(section: &Section<'_>) -> Option<Log> {
     let format = section
         .key("format", "Of the lines on standard error.")
         .choice(&[("text", LogFormat::Text), ("json", LogFormat::Json)]);
-    Some(Log { level: level?, format: format? })
+    Log { level, format }
 }

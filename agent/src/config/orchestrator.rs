@@ -39,7 +39,7 @@ impl Policies {
 }
 
 /// `has_cloud`: the default of `enabled`. `has_registry`: leases live there.
-pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> Option<OrchestratorSection> {
+pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry: bool) -> OrchestratorSection {
     section.about("Whether the fleet [sizes itself](../guide/sizing.md). Alike on every node.");
     let enabled = section
         .key("enabled", "Nodes stand for election, and the elected ones plan. Needs `registry.url`.")
@@ -52,10 +52,10 @@ pub(super) fn orchestrator(section: &Section<'_>, has_cloud: bool, has_registry:
              ends.",
         )
         .flag(false);
-    if enabled == Some(true) && !has_registry {
+    if enabled && !has_registry && section.are_good(&["enabled"]) {
         let because = if section.has("enabled") { "an" } else { "with a [cloud] the fleet sizes itself, and its" };
         let problem = "orchestrator is elected through Redis; set registry.url, or orchestrator.enabled = false";
         section.refuse("enabled", format!("{because} {problem}"));
     }
-    Some(OrchestratorSection { enabled: enabled?, dry_run: dry_run? })
+    OrchestratorSection { enabled, dry_run }
 }

@@ -94,6 +94,41 @@ events = [\"drain.over\"]
 }
 
 #[test]
+fn a_wrong_value_is_one_error_and_what_stands_in_for_it_makes_no_other() {
+    let hash = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
+    let cloud = "[cloud]\ndriver = \"local\"\nurl = \"http://h/\"\n";
+    let archive = "[archive]\nurl = \"https://h/b\"\naccess_key = \"a\"\n";
+    for (lines, key) in [
+        ("min_distribution = -1\n[distribution]\nmin = 1", "cluster.min_distribution"),
+        ("starts_strict = true\nstrict = 0\n[access]\nhttp = \"http://h/\"", "cluster.strict"),
+        ("[access]\njwks = 1\njwt_issuer = \"x\"", "access.jwks"),
+        ("[[access.user]]\nwatch = [1]", "access.user.watch"),
+        (&format!("[[access.user]]\nname = 1\npassword = \"{hash}\"\nwatch = [\"*\"]"), "access.user.name"),
+        (&format!("{archive}secret_key_file = \"absent\""), "archive.secret_key_file"),
+        (&format!("[mediamtx]\nrecording_dir = 1\n{archive}secret_key = \"s\""), "mediamtx.recording_dir"),
+        ("[mediamtx]\nrtsps = 1\ncertificate = \"c\"\ncertificate_key = \"k\"", "mediamtx.rtsps"),
+        ("[http]\ntls_listen = 1\ncertificate = \"c\"\ncertificate_key = \"k\"", "http.tls_listen"),
+        ("[drain]\nviewer_window = 100\nviewer_cut = \"90s\"", "drain.viewer_window"),
+        ("[registry]\nurl = 1\nauthority = \"a\"\n[cameras]\nredis = true", "registry.url"),
+        ("[cloud]\ndriver = 1\nurl = \"http://h/\"", "cloud.driver"),
+        ("[cloud]\ndriver = \"local\"\nurl = 1", "cloud.url"),
+        (&format!("{cloud}[orchestrator]\nenabled = 0"), "orchestrator.enabled"),
+        ("[distribution]\nmin = 900\nmax = \"950\"", "distribution.max"),
+    ] {
+        let said = errors(&(least().replace("\"distribution\"", "\"ingestion\"") + lines));
+        assert!(said.len() == 1 && said[0].contains(&format!(" {key}: ")), "{lines}: {said:#?}");
+    }
+}
+
+#[test]
+fn tables_behind_a_wrong_one_are_read_too() {
+    let hook = format!("[[webhook]]\nsecret = \"whsec_{}\"\nurl = ", "A".repeat(32));
+    let schedule = "[[ingestion.schedule]]\nname = \"a\"\ncron = \"0 1 * * *\"\nmin = 2\nlasts = ";
+    let said = errors_with(&format!("{hook}1\n{hook}\"https://h/\"\n{schedule}1\n{schedule}\"1h\"\n"));
+    assert_eq!(said.len(), 2, "{said:#?}");
+}
+
+#[test]
 fn an_unknown_key_is_found_at_any_depth() {
     let said = errors_with("[balancer.haproxy]\nquite = \"1s\"\n[balancer.elb]\narn = 1\n[[webhooks]]\nurl = \"\"\n");
     assert_eq!(

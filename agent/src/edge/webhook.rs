@@ -66,7 +66,7 @@ pub fn webhook(section: &Section<'_>) -> Option<WebhookSettings> {
             }
         },
     );
-    Some(WebhookSettings { url: url?, secret: secret?, events: events? })
+    Some(WebhookSettings { url: url?, secret: secret?, events })
 }
 
 /// Of a secret that is as it should be.

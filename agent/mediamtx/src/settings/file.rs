@@ -30,7 +30,7 @@ pub struct ServerFile {
     pub record: bool,
 }
 
-pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
+pub(super) fn server_file(section: &Section<'_>) -> ServerFile {
     let beside = |text: &str| path(text).map(|path| section.folder().join(path));
     let file = section
         .key(
@@ -43,6 +43,11 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
     let own_settings = section
         .key("own_settings", "Settings of your own, written as in `mediamtx.yml`, which are merged into it.")
         .optional("/etc/mtxfleet/own.yml", beside);
+    if file.is_some() && file == own_settings {
+        section.refuse("own_settings", "is the file that the agent writes; put your own settings into another");
+    }
+    let fleet_pem =
+        file.as_ref().map_or_else(|| section.folder().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
     let program = section
         .key(
             "program",
@@ -67,70 +72,58 @@ pub(super) fn server_file(section: &Section<'_>) -> Option<ServerFile> {
              set it on every node or on none: packets are then 10 bytes smaller.",
         )
         .optional("/etc/mtxfleet/tls.crt", beside);
-    let certificate_key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
-    let hls = address("hls", "0.0.0.0:8888", "HLS, on distribution nodes.");
-    let webrtc = address("webrtc", "0.0.0.0:8889", "WebRTC's signalling, on distribution nodes.");
-    let webrtc_media = section
+    let key = section.key("certificate_key", "Its key.").optional("/etc/mtxfleet/tls.key", beside);
+    let is_whole = rtsps.is_some() && certificate.is_some() && key.is_some();
+    if (certificate.is_some() || key.is_some())
+        && !is_whole
+        && section.are_good(&["rtsps", "certificate", "certificate_key"])
+    {
+        section
+            .refuse("rtsps", "a certificate of your own needs rtsps, certificate and certificate_key; write all three");
+    }
+    ServerFile {
+        file,
+        own_settings,
+        program,
+        rtsp_listen,
+        rtsps,
+        certificate: certificate.zip(key),
+        fleet_pem: std::path::absolute(&fleet_pem).unwrap_or(fleet_pem),
+        hls: address("hls", "0.0.0.0:8888", "HLS, on distribution nodes."),
+        webrtc: webrtc(section),
+        protocols: Protocols {
+            rtmp: address(
+                "rtmp",
+                "0.0.0.0:1935",
+                "RTMP, also [through the balancer](../guide/balancers.md#rtmp-srt-moq).",
+            ),
+            srt: address("srt", "0.0.0.0:8890", "SRT, on UDP."),
+            moq: address("moq", "0.0.0.0:8892", "MoQ, on TCP and UDP, and plain QUIC at the next port."),
+        },
+        record: section
+            .key(
+                "record",
+                "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If \
+                 `own_settings` turn it off, write `false` here, too.",
+            )
+            .flag(true),
+    }
+}
+
+fn webrtc(section: &Section<'_>) -> Option<WebRtc> {
+    let address = section.key("webrtc", "WebRTC's signalling, on distribution nodes.").optional("0.0.0.0:8889", socket);
+    let udp = section
         .key("webrtc_media", "WebRTC's media, on UDP.")
         .otherwise("port 8189 of `webrtc`")
         .optional("0.0.0.0:8189", socket);
-    let webrtc_media_tcp = address("webrtc_media_tcp", "0.0.0.0:8189", "The same on TCP, for networks without UDP.");
-    let webrtc_public = section
+    let tcp =
+        section.key("webrtc_media_tcp", "The same on TCP, for networks without UDP.").optional("0.0.0.0:8189", socket);
+    let additional_hosts = section
         .key(
             "webrtc_public",
             "Addresses and names at which viewers reach this node for WebRTC, where its interfaces have others.",
         )
         .list(&["203.0.113.7"], host);
-    let rtmp =
-        address("rtmp", "0.0.0.0:1935", "RTMP, also [through the balancer](../guide/balancers.md#rtmp-srt-moq).");
-    let srt = address("srt", "0.0.0.0:8890", "SRT, on UDP.");
-    let moq = address("moq", "0.0.0.0:8892", "MoQ, on TCP and UDP, and plain QUIC at the next port.");
-    let record = section
-        .key(
-            "record",
-            "Ingestion nodes keep a rolling recording, from which workers read what a crash cost them. If \
-             `own_settings` turn it off, write `false` here, too.",
-        )
-        .flag(true);
-
-    if let (Some(Some(file)), Some(Some(own))) = (&file, &own_settings)
-        && file == own
-    {
-        section.refuse("own_settings", "is the file that the agent writes; put your own settings into another");
-        return None;
-    }
-    let (rtsps, file) = (rtsps?, file?);
-    let certificate = match (rtsps, certificate?, certificate_key?) {
-        (Some(_), Some(certificate), Some(key)) => Some((certificate, key)),
-        (_, None, None) => None,
-        _ => {
-            section.refuse(
-                "rtsps",
-                "a certificate of your own needs rtsps, certificate and certificate_key; write all three",
-            );
-            return None;
-        }
-    };
-    let fleet_pem =
-        file.as_ref().map_or_else(|| section.folder().join(FLEET_PEM), |file| file.with_file_name(FLEET_PEM));
-    let (webrtc_media, tcp, additional_hosts) = (webrtc_media?, webrtc_media_tcp?, webrtc_public?);
-    let webrtc = webrtc?.map(|address| WebRtc {
-        address,
-        udp: webrtc_media.unwrap_or_else(|| SocketAddr::new(address.ip(), WEBRTC_MEDIA)),
-        tcp,
-        additional_hosts,
-    });
-    Some(ServerFile {
-        file,
-        own_settings: own_settings?,
-        program: program?,
-        rtsp_listen: rtsp_listen?,
-        rtsps,
-        certificate,
-        fleet_pem: std::path::absolute(&fleet_pem).unwrap_or(fleet_pem),
-        hls: hls?,
-        webrtc,
-        protocols: Protocols { rtmp: rtmp?, srt: srt?, moq: moq? },
-        record: record?,
-    })
+    let address = address?;
+    Some(WebRtc { address, udp: udp.unwrap_or(SocketAddr::new(address.ip(), WEBRTC_MEDIA)), tcp, additional_hosts })
 }

@@ -1,6 +1,7 @@
 //! One key of a section: read by its kind, checked against its range, and entered into the reference.
 //!
-//! Each way to read it gives `None` where an error was noted. Those for keys that may be absent give `Some(None)` then.
+//! Where an error is noted, each way to read it gives what it would without the key: the default, or `None`; a list lacks its wrong
+//! items. [`Section::are_good`] tells such a fallback from a value.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
@@ -34,7 +35,7 @@ impl<'s, 'a> Key<'s, 'a> {
     }
 
     /// A text that `parse` makes sense of, with a default, which must be valid.
-    pub fn text<T>(self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+    pub fn text<T>(self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> T {
         self.enter(Unset::Default, || (format!("{default:?}"), String::new()));
         self.text_or(default, parse)
     }
@@ -42,25 +43,25 @@ impl<'s, 'a> Key<'s, 'a> {
     /// A text that must be there; `example` is shown when it is not.
     pub fn required<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         self.enter(Unset::Required, || such_as(format!("{example:?}")));
-        let value = self.parsed(None, example, parse)?;
-        if value.is_none() {
+        let value = self.parsed(None, example, parse);
+        if !self.section.has(self.name) {
             self.section.absent_key(self.name, &format!("is missing; write for example {} = {example:?}", self.name));
         }
         value
     }
 
-    pub fn optional<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<Option<T>> {
+    pub fn optional<T>(self, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
         self.parsed(None, example, parse)
     }
 
     /// One of a few words; the first is the default.
-    pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
+    pub fn choice<T: Copy>(self, choices: &[(&str, T)]) -> T {
         self.enter(Unset::Default, || one_of(choices));
         self.text_or(choices[0].0, |text| find(text, choices))
     }
 
-    pub fn optional_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<Option<T>> {
+    pub fn optional_choice<T: Copy>(self, choices: &[(&str, T)]) -> Option<T> {
         self.enter(Unset::Nothing, || one_of(choices));
         self.optional(choices[0].0, |text| find(text, choices))
     }
@@ -70,7 +71,7 @@ impl<'s, 'a> Key<'s, 'a> {
         self.required(choices[0].0, |text| find(text, choices))
     }
 
-    pub fn duration(self, default: &str, range: RangeInclusive<&str>) -> Option<Duration> {
+    pub fn duration(self, default: &str, range: RangeInclusive<&str>) -> Duration {
         self.enter(Unset::Default, || (format!("{default:?}"), format!("{} to {}", range.start(), range.end())));
         let bound = |text: &str| units::duration(text).expect("a range in the source is valid");
         let (least, most) = (bound(range.start()), bound(range.end()));
@@ -83,54 +84,55 @@ impl<'s, 'a> Key<'s, 'a> {
         })
     }
 
-    pub fn bitrate(self, default: &str) -> Option<Bitrate> {
+    pub fn bitrate(self, default: &str) -> Bitrate {
         self.text(default, |text| {
             units::bitrate(text).and_then(|rate| if rate.0 > 0 { Ok(rate) } else { Err("must be over 0".to_owned()) })
         })
     }
 
-    pub fn flag(self, default: bool) -> Option<bool> {
+    pub fn flag(self, default: bool) -> bool {
         self.enter(Unset::Default, || (default.to_string(), "`true`, `false`".to_owned()));
-        Some(self.boolean(Some(&default.to_string()))?.unwrap_or(default))
+        self.boolean(Some(&default.to_string())).unwrap_or(default)
     }
 
-    pub fn optional_flag(self) -> Option<Option<bool>> {
+    pub fn optional_flag(self) -> Option<bool> {
         self.enter(Unset::Nothing, || ("true".to_owned(), "`true`, `false`".to_owned()));
         self.boolean(None)
     }
 
-    pub fn integer(self, default: u64, range: RangeInclusive<u64>) -> Option<u64> {
+    pub fn integer(self, default: u64, range: RangeInclusive<u64>) -> u64 {
         self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
-        Some(self.whole(Some(&default.to_string()), range)?.unwrap_or(default))
+        self.whole(Some(&default.to_string()), range).unwrap_or(default)
     }
 
-    pub fn optional_integer(self, range: RangeInclusive<u64>) -> Option<Option<u64>> {
+    pub fn optional_integer(self, range: RangeInclusive<u64>) -> Option<u64> {
         self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
         self.whole(None, range)
     }
 
-    pub fn number(self, default: f64, range: RangeInclusive<f64>) -> Option<f64> {
+    pub fn number(self, default: f64, range: RangeInclusive<f64>) -> f64 {
         self.enter(Unset::Default, || (default.to_string(), format!("{} to {}", range.start(), range.end())));
-        Some(self.any_number(Some(&default.to_string()), range)?.unwrap_or(default))
+        self.any_number(Some(&default.to_string()), range).unwrap_or(default)
     }
 
-    pub fn optional_number(self, range: RangeInclusive<f64>) -> Option<Option<f64>> {
+    pub fn optional_number(self, range: RangeInclusive<f64>) -> Option<f64> {
         self.enter(Unset::Nothing, || (range.start().to_string(), format!("{} to {}", range.start(), range.end())));
         self.any_number(None, range)
     }
 
     /// A list of texts, empty where it is absent; every wrong item is named.
-    pub fn list<T>(self, example: &[&str], parse: impl Fn(&str) -> Result<T, String>) -> Option<Vec<T>> {
+    pub fn list<T>(self, example: &[&str], parse: impl Fn(&str) -> Result<T, String>) -> Vec<T> {
         self.enter(Unset::Nothing, || such_as(format!("{example:?}")));
-        let Some(value) = self.value(Some("[]")) else { return Some(Vec::new()) };
+        let Some(value) = self.value(Some("[]")) else { return Vec::new() };
         let DeValue::Array(items) = value.get_ref() else {
-            return self.wrong(value, format!("is {}; write a list such as [\"a\", \"b\"]", kind(value.get_ref())));
+            let problem = format!("is {}; write a list such as [\"a\", \"b\"]", kind(value.get_ref()));
+            return self.wrong(value, problem).unwrap_or_default();
         };
         let item = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
             DeValue::String(text) => self.accept(item.span(), parse(text)),
             other => self.wrong(item, format!("holds {}; write texts in quotes", kind(other))),
         };
-        items.iter().map(item).collect::<Vec<_>>().into_iter().collect()
+        items.iter().filter_map(item).collect()
     }
 
     /// `shown`: a value as TOML has it, which is the default where there is one, and what else may stand there. The first entry counts.
@@ -160,43 +162,36 @@ impl<'s, 'a> Key<'s, 'a> {
         value
     }
 
-    fn text_or<T>(&self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
-        self.parsed(Some(default), default, &parse)?.or_else(|| {
-            let problem = |problem| format!("the default {default:?} does not do: {problem}; set this key");
-            parse(default).map_err(|why| self.section.refuse(self.name, problem(why))).ok()
-        })
+    fn text_or<T>(&self, default: &str, parse: impl Fn(&str) -> Result<T, String>) -> T {
+        let written = self.parsed(Some(default), default, &parse);
+        written.unwrap_or_else(|| parse(default).expect("a default in the source is valid"))
     }
 
-    fn parsed<T>(
-        &self,
-        default: Option<&str>,
-        example: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Option<Option<T>> {
-        let Some(value) = self.value(default) else { return Some(None) };
+    fn parsed<T>(&self, default: Option<&str>, example: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        let value = self.value(default)?;
         match value.get_ref() {
-            DeValue::String(text) => self.accept(value.span(), parse(text)).map(Some),
+            DeValue::String(text) => self.accept(value.span(), parse(text)),
             // Not repeated: it may be a password.
             other => self.wrong(value, format!("is {}; write a text in quotes, for example {example:?}", kind(other))),
         }
     }
 
-    fn boolean(&self, default: Option<&str>) -> Option<Option<bool>> {
-        let Some(value) = self.value(default) else { return Some(None) };
+    fn boolean(&self, default: Option<&str>) -> Option<bool> {
+        let value = self.value(default)?;
         match value.get_ref() {
-            DeValue::Boolean(flag) => Some(Some(*flag)),
+            DeValue::Boolean(flag) => Some(*flag),
             other => self.wrong(value, format!("is {}; write true or false, without quotes", kind(other))),
         }
     }
 
-    fn whole(&self, default: Option<&str>, range: RangeInclusive<u64>) -> Option<Option<u64>> {
+    fn whole(&self, default: Option<&str>, range: RangeInclusive<u64>) -> Option<u64> {
         self.within(default, "a whole number", range, |value| {
             let number = value.as_integer()?;
             u64::try_from(i128::from_str_radix(number.as_str(), number.radix()).ok()?).ok()
         })
     }
 
-    fn any_number(&self, default: Option<&str>, range: RangeInclusive<f64>) -> Option<Option<f64>> {
+    fn any_number(&self, default: Option<&str>, range: RangeInclusive<f64>) -> Option<f64> {
         self.within(default, "a number", range, |value| match value {
             DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix()).ok().map(|n| n as f64),
             DeValue::Float(number) => number.as_str().parse().ok(),
@@ -210,10 +205,10 @@ impl<'s, 'a> Key<'s, 'a> {
         what: &str,
         range: RangeInclusive<T>,
         read: impl Fn(&DeValue<'_>) -> Option<T>,
-    ) -> Option<Option<T>> {
-        let Some(value) = self.value(default) else { return Some(None) };
+    ) -> Option<T> {
+        let value = self.value(default)?;
         if let Some(number) = read(value.get_ref()).filter(|number| range.contains(number)) {
-            return Some(Some(number));
+            return Some(number);
         }
         let (written, least, most) = (describe(value.get_ref()), range.start(), range.end());
         self.wrong(value, format!("{written} does not do; write {what} from {least} to {most}, without quotes"))

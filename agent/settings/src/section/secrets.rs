@@ -14,10 +14,10 @@ impl Key<'_, '_> {
         file_key: &'static str,
         example: &str,
         parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Option<Option<T>> {
+    ) -> Option<T> {
         let here = self.optional(example, &parse);
         let from_file = self.in_file(file_key, "a file whose first line is the value", |lines| parse(&lines[0]));
-        Some(here?.or(from_file?))
+        here.or(from_file)
     }
 
     /// The same where several may be good: a text or a list of them, or each line of the file.
@@ -26,19 +26,19 @@ impl Key<'_, '_> {
         file_key: &'static str,
         example: &str,
         parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Option<Vec<T>> {
+    ) -> Vec<T> {
         let written = self.section.written(self.name);
         let here = if written.is_some_and(|value| value.get_ref().is_array()) {
             self.list(&[example], &parse)
         } else {
-            self.optional(example, &parse).map(|one| one.into_iter().collect())
+            self.optional(example, &parse).into_iter().collect()
         };
         let from_file = self.in_file(file_key, "a file with one on each line", |lines| {
             // A remark may follow the first.
             let parsed = lines.iter().map(|line| parse(line)).enumerate();
             parsed.filter(|(at, one)| *at == 0 || one.is_ok()).map(|(_, one)| one).collect::<Result<Vec<T>, _>>()
         });
-        Some(here?.into_iter().chain(from_file?.into_iter().flatten()).collect())
+        here.into_iter().chain(from_file.into_iter().flatten()).collect()
     }
 
     fn in_file<T>(
@@ -46,7 +46,7 @@ impl Key<'_, '_> {
         file_key: &'static str,
         what: &str,
         parse: impl Fn(&[String]) -> Result<T, String>,
-    ) -> Option<Option<T>> {
+    ) -> Option<T> {
         let Self { section, name, .. } = self;
         let meaning = format!("Instead of `{name}`: {what}.");
         let value = section.key(file_key, &meaning).optional("/etc/mtxfleet/secret", |file| {
@@ -54,7 +54,6 @@ impl Key<'_, '_> {
         });
         if section.has(name) && section.has(file_key) {
             section.refuse(file_key, format!("stands beside {name}; keep one of the two"));
-            return None;
         }
         value
     }

@@ -66,7 +66,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
     let webhooks = Webhooks::default();
     webhooks.follow(&[hook]);
     metrics.register_collector(webhooks.collector());
-    let read = |root: &Section<'_>| access::settings::access(&root.table("access"), false);
+    let read = |root: Section<'_>| access::settings::access(&root.table("access"), false);
     let access = section::read("[[access.user]]\nwatch = [\"*\"]\n", "agent.toml", read).expect("good");
     let doorman = Arc::new(Doorman::new(access.as_ref(), Vec::new()).expect("made"));
     metrics.register_collector(doorman.collector());
