@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{Frontend, Server, Servers};
+use mediamtx_config::{Frontend, Server};
 use mtxfleet_tests::lab::address::Loopback;
 use mtxfleet_tests::lab::balancer::{Balancer, Web};
 use mtxfleet_wire::fnv1a;
@@ -118,7 +118,7 @@ async fn measure(fleet: usize) -> Result<[Spread; 3]> {
         tasks.spawn(say_ready(agent));
     }
     let mut loopback = Loopback::next();
-    let frontend = |bind| Frontend { bind, servers: Servers::List(players.clone()) };
+    let frontend = |bind| Frontend { bind, servers: players.clone() };
     let (hls, whep) = (frontend(loopback.port()?), frontend(loopback.port()?));
     let by_hls = hls.bind;
     let (web, at) = (Some(Web { hls, whep }), folder.path());

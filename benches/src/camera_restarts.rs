@@ -53,7 +53,7 @@ pub async fn run() -> Result<()> {
         Box::new(move || reader.so_far())
     };
     let mut readers = vec![(String::new(), plain(bare.distribution, "cam"), &of_bare, RESTARTED_WITHIN)];
-    // A node that is redirected shows nothing before the second keyframe: see `use_absolute_timestamp` of its MediaMTX.
+    // A node that is redirected shows nothing before the second keyframe: see `USE_ABSOLUTE_TIMESTAMP` in mediamtx-config.
     for (id, does, within) in
         [("dist-1", "is redirected", RESTARTED_WITHIN + KEYFRAMES), ("dist-2", "relays", RESTARTED_WITHIN)]
     {

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server, Servers};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
 use mtxfleet_ai_client::{Tls, Trust};
 use mtxfleet_tests::lab::Lab;
 use mtxfleet_tests::lab::address::Loopback;
@@ -240,10 +240,7 @@ impl Stage {
     /// HAProxy as its page has it: TLS ends there.
     async fn before_hls(&mut self) -> Result<SocketAddr> {
         let node = &self.lab.nodes[1];
-        let frontend = |bind, at| Frontend {
-            bind,
-            servers: Servers::List(vec![Server::new(node.id.as_str(), at, node.agent_check)]),
-        };
+        let frontend = |bind, at| Frontend { bind, servers: vec![Server::new(node.id.as_str(), at, node.agent_check)] };
         let [rtsp, hls] = [self.loopback.port()?, self.loopback.port()?];
         let settings = Haproxy {
             tls: Some(mediamtx_config::Tls {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::figure::{Figure, cpu_seconds, resident_kib};
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{Credential, DistributionServer};
+use mediamtx_config::{Common, Credential, DistributionServer};
 use mtxfleet_tests::lab::Lab;
 use mtxfleet_tests::lab::address::Loopback;
 use mtxfleet_tests::lab::agent::client;
@@ -115,13 +115,9 @@ async fn beside_mediamtx(server: &ServerBinary, cameras: SocketAddr, measure_for
         .args(["--agents", &agent.url])
         .env("MTXFLEET_WORKER_TOKEN", TOKEN)
         .start(folder.path())?;
-    let text = DistributionServer {
-        rtsp: peer_at,
-        api: loopback.port()?,
-        metrics: loopback.port()?,
-        ..DistributionServer::new(Credential::new("fleet", "bench"), "bench", cameras)
-    }
-    .render()?;
+    let mut peer = DistributionServer::new(Credential::new("fleet", "bench"), "bench", cameras);
+    peer.common = Common { rtsp: peer_at, api: loopback.port()?, metrics: loopback.port()?, ..peer.common };
+    let text = peer.render()?;
     let file = folder.path().join("mediamtx.yml");
     std::fs::write(&file, text)?;
     let peer = Recipe::new("mediamtx", &server.path).args([file.display().to_string()]).start(folder.path())?;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server, Servers};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
 use mtxfleet_load_balancer::{AgentCheck, AgentCheckSettings, LoadBalancer as _};
 use mtxfleet_node::effect::BalancerWord;
 use mtxfleet_tests::lab::address::Loopback;
@@ -83,10 +83,7 @@ async fn measure(by_zone: bool) -> Result<Paid> {
         let (bind, socket) = (loopback.port()?, folder.path().join(format!("{zone}.sock")));
         let settings = Haproxy {
             stats_socket: Some(socket.display().to_string()),
-            distribution: Some(DistributionFrontends::rtsp_only(Frontend {
-                bind,
-                servers: Servers::List(servers.clone()),
-            })),
+            distribution: Some(DistributionFrontends::rtsp_only(Frontend { bind, servers: servers.clone() })),
             ..Haproxy::new(format!("lb.{zone}"))
         };
         let file = folder.path().join(format!("{zone}.cfg"));

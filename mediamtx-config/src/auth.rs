@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use crate::common::{Credential, Server};
+use crate::common::{Common, Credential};
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::{Map, Yaml};
 
@@ -134,10 +134,10 @@ impl Action {
     }
 }
 
-impl Server<'_> {
+impl Common {
     pub(crate) fn render_auth(&self, map: &mut Map) {
         let local = [Action::Api, Action::Metrics, Action::Playback];
-        match self.auth {
+        match &self.auth {
             Auth::Internal { users } => {
                 let mut all: Vec<Map> = Vec::new();
                 for Credential { user, password } in

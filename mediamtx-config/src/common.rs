@@ -3,7 +3,7 @@
 //! Keys are those of MediaMTX 1.20 (its `mediamtx.yml` and the pages Authentication, Control API and RTSP-specific
 //! features of its documentation).
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::auth::Auth;
@@ -89,49 +89,47 @@ pub enum RtspEncryption {
     Strict { address: SocketAddr, key: String, certificate: String },
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum LogLevel {
-    Error,
-    Warn,
-    #[default]
-    Info,
-    Debug,
+/// The part of a server's settings that does not depend on its role.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Common {
+    pub fleet: FleetWide,
+    /// Where cameras publish, readers connect and other nodes pull (0.0.0.0:8554).
+    pub rtsp: SocketAddr,
+    /// Loopback (127.0.0.1:9997).
+    pub api: SocketAddr,
+    /// Loopback (127.0.0.1:9998).
+    pub metrics: SocketAddr,
+    /// The operator's own rules (anyone may read, and on an ingestion node publish); the fleet's user may read beside them.
+    pub auth: Auth,
+    /// Whether API and metrics need no credential from this machine, as MediaMTX has it by default (false).
+    pub anonymous_loopback_api: bool,
+    /// Addresses and networks of load balancers that tell a client's own address: over RTSP by the PROXY protocol, over HTTP
+    /// in `X-Forwarded-For` (none).
+    pub trusted_proxies: Vec<String>,
+    /// Beside RTSP (none).
+    pub protocols: Protocols,
 }
 
-impl LogLevel {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warn => "warn",
-            Self::Info => "info",
-            Self::Debug => "debug",
+impl Common {
+    pub(crate) fn new(fleet: FleetWide, auth: Auth) -> Self {
+        Self {
+            fleet,
+            rtsp: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8554)),
+            api: SocketAddr::from((Ipv4Addr::LOCALHOST, 9997)),
+            metrics: SocketAddr::from((Ipv4Addr::LOCALHOST, 9998)),
+            auth,
+            anonymous_loopback_api: false,
+            trusted_proxies: Vec::new(),
+            protocols: Protocols::default(),
         }
     }
-}
 
-/// The part of a server's settings that does not depend on its role.
-#[derive(Debug)]
-pub(crate) struct Server<'a> {
-    pub(crate) fleet: &'a FleetWide,
-    pub(crate) auth: &'a Auth,
-    pub(crate) anonymous_loopback_api: bool,
-    pub(crate) log_level: LogLevel,
-    pub(crate) read_timeout: Duration,
-    pub(crate) rtsp: SocketAddr,
-    pub(crate) api: SocketAddr,
-    pub(crate) metrics: SocketAddr,
-    pub(crate) playback: Option<SocketAddr>,
-    pub(crate) trusted_proxies: &'a [String],
-    pub(crate) protocols: Protocols,
-}
-
-impl Server<'_> {
     /// The beginning of its file, to which each role adds the rest.
-    pub(crate) fn render(&self) -> Result<Map, InvalidSetting> {
-        self.check()?;
+    pub(crate) fn render(&self, read_timeout: Duration, playback: Option<SocketAddr>) -> Result<Map, InvalidSetting> {
+        self.check(playback)?;
         let mut map = Map::default();
-        map.put("logLevel", self.log_level.name())
-            .put("readTimeout", self.read_timeout)
+        map.put("logLevel", "info")
+            .put("readTimeout", read_timeout)
             .put("writeTimeout", Duration::from_secs(10))
             .put_explained(
                 "Alike on every node of the fleet: a relay that splits packets renumbers them.",
@@ -145,12 +143,12 @@ impl Server<'_> {
         map.put("api", true).put("apiAddress", self.api).put("apiAllowOrigins", none());
         map.put("metrics", true).put("metricsAddress", self.metrics).put("metricsAllowOrigins", none());
         map.put("pprof", false);
-        map.put("playback", self.playback.is_some());
-        if let Some(address) = self.playback {
+        map.put("playback", playback.is_some());
+        if let Some(address) = playback {
             map.put("playbackAddress", address).put("playbackAllowOrigins", none());
         }
         self.render_rtsp(&mut map);
-        self.protocols.render(self.trusted_proxies, &mut map);
+        self.protocols.render(&self.trusted_proxies, &mut map);
         if let Some((pem, address)) = self.fleet.players_pem.as_deref().zip(self.protocols.rtmp) {
             map.set("rtmpEncryption", "strict".into());
             map.put("rtmpsAddress", address).put("rtmpServerKey", pem).put("rtmpServerCert", pem);
@@ -158,7 +156,7 @@ impl Server<'_> {
         Ok(map)
     }
 
-    fn check(&self) -> Result<(), InvalidSetting> {
+    fn check(&self, playback: Option<SocketAddr>) -> Result<(), InvalidSetting> {
         self.fleet.credential.check_plain("fleet.credential")?;
         if let Some(next) = &self.fleet.next_credential {
             next.check_plain("fleet.next_credential")?;
@@ -171,7 +169,7 @@ impl Server<'_> {
         }
         setting::loopback("api", self.api)?;
         setting::loopback("metrics", self.metrics)?;
-        if let Some(address) = self.playback {
+        if let Some(address) = playback {
             setting::loopback("playback", address)?;
         }
         self.auth.check()
@@ -192,6 +190,6 @@ impl Server<'_> {
                 .put("rtspServerKey", key.as_str())
                 .put("rtspServerCert", certificate.as_str());
         }
-        map.put("rtspTrustedProxies", self.trusted_proxies.to_vec());
+        map.put("rtspTrustedProxies", self.trusted_proxies.clone());
     }
 }

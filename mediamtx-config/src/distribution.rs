@@ -2,13 +2,12 @@
 //! demand. The file never changes while streams come and go: one path matches every name, and its source is the local
 //! agent, which answers `302` with the owner's address, or relays the stream; the file is the same either way.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::auth::{Action, Auth};
-use crate::common::{Credential, FleetWide, LogLevel, Server};
+use crate::common::{Common, Credential, FleetWide};
 use crate::document::Document;
-use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting};
 use crate::yaml::Map;
 
@@ -32,21 +31,11 @@ const USE_ABSOLUTE_TIMESTAMP: bool = true;
 /// Settings of a distribution node; [`DistributionServer::new`] fills in all that has a default.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DistributionServer {
-    pub fleet: FleetWide,
+    pub common: Common,
     /// Id of this node; the pulls carry it as `?pull=ID`, so that nobody takes them for readers.
     pub node: String,
     /// The local agent's resolver, by IP or, for a fixed upstream, any RTSP server's address.
     pub resolver: SocketAddr,
-    /// Where readers connect (0.0.0.0:8554).
-    pub rtsp: SocketAddr,
-    /// Loopback (127.0.0.1:9997).
-    pub api: SocketAddr,
-    /// Loopback (127.0.0.1:9998).
-    pub metrics: SocketAddr,
-    /// The operator's own rules (anyone may read).
-    pub auth: Auth,
-    /// Whether API and metrics need no credential from this machine, as MediaMTX has it by default (false).
-    pub anonymous_loopback_api: bool,
     /// HLS (off).
     pub hls: Option<Hls>,
     /// WebRTC, read over WHEP (off).
@@ -55,16 +44,10 @@ pub struct DistributionServer {
     pub start_timeout: Duration,
     /// A stream is pulled so long after its last reader left (10 s): a worker that comes back finds it warm.
     pub close_after: Duration,
-    /// Addresses and networks of load balancers that tell a client's own address: over RTSP by the PROXY protocol, over HTTP
-    /// in `X-Forwarded-For` (none).
-    pub trusted_proxies: Vec<String>,
     /// SHA-256 of the one certificate that owners are trusted by behind `rtsps://` (none: the machine's authorities judge).
     pub trusts: Option<String>,
     /// Sites whose pages may play by HLS and WebRTC, beside MediaMTX's own (none is named: all may).
     pub origins: Option<Vec<String>>,
-    /// Beside RTSP (none).
-    pub protocols: Protocols,
-    pub log_level: LogLevel,
 }
 
 /// Of the variant `lowLatency`, which Apple devices want over TLS.
@@ -102,23 +85,15 @@ impl DistributionServer {
     #[must_use]
     pub fn new(fleet: impl Into<FleetWide>, node: impl Into<String>, resolver: SocketAddr) -> Self {
         Self {
-            fleet: fleet.into(),
+            common: Common::new(fleet.into(), Auth::anyone([Action::Read])),
             node: node.into(),
             resolver,
-            rtsp: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8554)),
-            api: SocketAddr::from((Ipv4Addr::LOCALHOST, 9997)),
-            metrics: SocketAddr::from((Ipv4Addr::LOCALHOST, 9998)),
-            auth: Auth::anyone([Action::Read]),
-            anonymous_loopback_api: false,
             hls: None,
             webrtc: None,
             start_timeout: Duration::from_secs(10),
             close_after: Duration::from_secs(10),
-            trusted_proxies: Vec::new(),
             trusts: None,
             origins: None,
-            protocols: Protocols::default(),
-            log_level: LogLevel::Info,
         }
     }
 
@@ -136,11 +111,11 @@ impl DistributionServer {
     /// As [`Self::render`].
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
-        let mut file = self.server().render()?;
+        let mut file = self.common.render(READ_TIMEOUT, None)?;
         self.render_hls(&mut file);
         self.render_webrtc(&mut file);
 
-        let Credential { user, password } = &self.fleet.credential;
+        let Credential { user, password } = &self.common.fleet.credential;
         let source = format!("rtsp://{user}:{password}@{}/$G1?pull={}", self.resolver, self.node);
         let mut path = Map::default();
         path.put_explained(
@@ -164,29 +139,13 @@ impl DistributionServer {
         Ok(Document::new(HEADING, file))
     }
 
-    fn server(&self) -> Server<'_> {
-        Server {
-            fleet: &self.fleet,
-            auth: &self.auth,
-            anonymous_loopback_api: self.anonymous_loopback_api,
-            log_level: self.log_level,
-            read_timeout: READ_TIMEOUT,
-            rtsp: self.rtsp,
-            api: self.api,
-            metrics: self.metrics,
-            playback: None,
-            trusted_proxies: &self.trusted_proxies,
-            protocols: self.protocols,
-        }
-    }
-
     fn render_hls(&self, file: &mut Map) {
         file.put("hls", self.hls.is_some());
         if let Some(hls) = &self.hls {
             file.put("hlsAddress", hls.address).put("hlsVariant", "lowLatency").put("hlsAlwaysRemux", false);
             let believed = match hls.believes_all {
                 true => vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
-                false => self.trusted_proxies.clone(),
+                false => self.common.trusted_proxies.clone(),
             };
             file.put("hlsTrustedProxies", believed);
             self.render_for_players("hls", file);
@@ -200,7 +159,7 @@ impl DistributionServer {
                 .put("webrtcLocalUDPAddress", webrtc.udp)
                 .put("webrtcLocalTCPAddress", webrtc.tcp.map_or_else(String::new, |tcp| tcp.to_string()))
                 .put("webrtcAdditionalHosts", webrtc.additional_hosts.clone())
-                .put("webrtcTrustedProxies", self.trusted_proxies.clone());
+                .put("webrtcTrustedProxies", self.common.trusted_proxies.clone());
             self.render_for_players("webrtc", file);
         }
     }
@@ -209,7 +168,7 @@ impl DistributionServer {
         if let Some(origins) = &self.origins {
             file.put(&format!("{protocol}AllowOrigins"), origins.clone());
         }
-        if let Some(pem) = self.fleet.players_pem.as_deref() {
+        if let Some(pem) = self.common.fleet.players_pem.as_deref() {
             file.put(&format!("{protocol}Encryption"), true);
             file.put(&format!("{protocol}ServerKey"), pem).put(&format!("{protocol}ServerCert"), pem);
         }
@@ -220,8 +179,8 @@ impl DistributionServer {
         setting::name("node", &self.node, "._-:~")?;
         setting::positive("start_timeout", self.start_timeout)?;
         setting::positive("close_after", self.close_after)?;
-        let mut listeners =
-            vec![("rtsp", self.rtsp), ("resolver", self.resolver), ("api", self.api), ("metrics", self.metrics)];
+        let Common { rtsp, api, metrics, protocols, .. } = self.common;
+        let mut listeners = vec![("rtsp", rtsp), ("resolver", self.resolver), ("api", api), ("metrics", metrics)];
         if let Some(hls) = &self.hls {
             listeners.push(("hls.address", hls.address));
         }
@@ -229,6 +188,6 @@ impl DistributionServer {
             listeners.push(("webrtc.address", webrtc.address));
             listeners.extend(webrtc.tcp.map(|tcp| ("webrtc.tcp", tcp)));
         }
-        self.protocols.check(&listeners)
+        protocols.check(&listeners)
     }
 }

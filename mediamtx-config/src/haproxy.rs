@@ -109,7 +109,7 @@ pub struct Tls {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frontend {
     pub bind: SocketAddr,
-    pub servers: Servers,
+    pub servers: Vec<Server>,
 }
 
 /// RTSP always; HLS and WHEP where they are wanted.
@@ -135,16 +135,10 @@ impl DistributionFrontends {
     }
 
     /// The agents beside the servers of players, where HAProxy asks them.
-    fn agents(&self) -> Option<Servers> {
-        let Servers::List(list) = &self.hls.as_ref().or(self.whep.as_ref())?.servers;
-        Some(Servers::List(list.iter().map(|server| Server::new(&server.name, server.agent, server.agent)).collect()))
+    fn agents(&self) -> Option<Vec<Server>> {
+        let servers = &self.hls.as_ref().or(self.whep.as_ref())?.servers;
+        Some(servers.iter().map(|server| Server::new(&server.name, server.agent, server.agent)).collect())
     }
-}
-
-/// The servers of a backend.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Servers {
-    List(Vec<Server>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -289,14 +283,13 @@ impl Haproxy {
         setting::distinct(&listeners)
     }
 
-    fn check_servers(frontend: &str, servers: &Servers) -> Result<(), InvalidSetting> {
-        let Servers::List(list) = servers;
-        for (index, server) in list.iter().enumerate() {
+    fn check_servers(frontend: &str, servers: &[Server]) -> Result<(), InvalidSetting> {
+        for (index, server) in servers.iter().enumerate() {
             let at = format!("{frontend}.servers[{index}]");
             setting::name(&format!("{at}.name"), &server.name, IN_NAMES)?;
             setting::word(&format!("{at}.address"), &server.address)?;
             server.trusted.iter().try_for_each(|file| setting::word(&format!("{at}.trusted"), file))?;
-            if list[..index].iter().any(|other| other.name == server.name) {
+            if servers[..index].iter().any(|other| other.name == server.name) {
                 return invalid(&at, format!("{} is there twice; give each server once", server.name));
             }
         }

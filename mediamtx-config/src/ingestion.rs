@@ -4,9 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use crate::auth::{Action, Auth};
-use crate::common::{FleetWide, LogLevel, Server};
+use crate::common::{Common, FleetWide};
 use crate::document::Document;
-use crate::protocols::Protocols;
 use crate::setting::{self, InvalidSetting, invalid};
 use crate::yaml::Map;
 
@@ -25,24 +24,9 @@ const SEGMENT: Duration = Duration::from_secs(30);
 /// Settings of an ingestion node; [`IngestionServer::new`] fills in all that has a default.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IngestionServer {
-    pub fleet: FleetWide,
-    /// Where cameras publish and distribution nodes pull (0.0.0.0:8554).
-    pub rtsp: SocketAddr,
-    /// Loopback (127.0.0.1:9997).
-    pub api: SocketAddr,
-    /// Loopback (127.0.0.1:9998).
-    pub metrics: SocketAddr,
-    /// The operator's own rules (anyone may publish and read); the fleet's user may read beside them.
-    pub auth: Auth,
-    /// Whether API and metrics need no credential from this machine, as MediaMTX has it by default (false).
-    pub anonymous_loopback_api: bool,
+    pub common: Common,
     /// The rolling recording that closes the gap after a crash (on).
     pub recording: Option<Recording>,
-    /// Addresses and networks of load balancers that send the PROXY protocol (none).
-    pub trusted_proxies: Vec<String>,
-    /// Beside RTSP (none).
-    pub protocols: Protocols,
-    pub log_level: LogLevel,
 }
 
 /// A ring on disk: what is older than `delete_after` goes.
@@ -71,19 +55,9 @@ impl IngestionServer {
     /// `fleet` is the credential that every member uses between nodes.
     #[must_use]
     pub fn new(fleet: impl Into<FleetWide>) -> Self {
-        Self {
-            fleet: fleet.into(),
-            rtsp: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8554)),
-            api: SocketAddr::from((Ipv4Addr::LOCALHOST, 9997)),
-            metrics: SocketAddr::from((Ipv4Addr::LOCALHOST, 9998)),
-            // Workers read here for some seconds, too, while a camera changes its node.
-            auth: Auth::anyone([Action::Publish, Action::Read]),
-            anonymous_loopback_api: false,
-            recording: Some(Recording::default()),
-            trusted_proxies: Vec::new(),
-            protocols: Protocols::default(),
-            log_level: LogLevel::Info,
-        }
+        // Workers read here for some seconds, too, while a camera changes its node.
+        let auth = Auth::anyone([Action::Publish, Action::Read]);
+        Self { common: Common::new(fleet.into(), auth), recording: Some(Recording::default()) }
     }
 
     /// The text of `mediamtx.yml`.
@@ -100,7 +74,8 @@ impl IngestionServer {
     /// As [`Self::render`].
     pub fn document(&self) -> Result<Document, InvalidSetting> {
         self.check()?;
-        let mut file = self.server().render()?;
+        let playback = self.recording.as_ref().map(|recording| recording.playback);
+        let mut file = self.common.render(READ_TIMEOUT, playback)?;
         file.put("hls", false).put("webrtc", false);
 
         let mut defaults = Map::default();
@@ -126,24 +101,9 @@ impl IngestionServer {
         Ok(Document::new(HEADING, file))
     }
 
-    fn server(&self) -> Server<'_> {
-        Server {
-            fleet: &self.fleet,
-            auth: &self.auth,
-            anonymous_loopback_api: self.anonymous_loopback_api,
-            log_level: self.log_level,
-            read_timeout: READ_TIMEOUT,
-            rtsp: self.rtsp,
-            api: self.api,
-            metrics: self.metrics,
-            playback: self.recording.as_ref().map(|recording| recording.playback),
-            trusted_proxies: &self.trusted_proxies,
-            protocols: self.protocols,
-        }
-    }
-
     fn check(&self) -> Result<(), InvalidSetting> {
-        let mut listeners = vec![("rtsp", self.rtsp), ("api", self.api), ("metrics", self.metrics)];
+        let Common { rtsp, api, metrics, protocols, .. } = self.common;
+        let mut listeners = vec![("rtsp", rtsp), ("api", api), ("metrics", metrics)];
         if let Some(recording) = &self.recording {
             listeners.push(("recording.playback", recording.playback));
             setting::positive("recording.delete_after", recording.delete_after)?;
@@ -154,6 +114,6 @@ impl IngestionServer {
                 return invalid("recording.dir", "give a folder, without %");
             }
         }
-        self.protocols.check(&listeners)
+        protocols.check(&listeners)
     }
 }

@@ -30,10 +30,10 @@ mod setting;
 mod yaml;
 
 pub use auth::{Action, Auth, Permission, User};
-pub use common::{Credential, FleetWide, LogLevel, RtspEncryption};
+pub use common::{Common, Credential, FleetWide, RtspEncryption};
 pub use distribution::{DistributionServer, Hls, WebRtc};
 pub use document::{Document, Need};
-pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Servers, Tls};
+pub use haproxy::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 pub use ingestion::{IngestionServer, Recording};
 pub use network::Network;
 pub use protocols::Protocols;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use mediamtx_config::{
     Action, Auth, Credential, DistributionFrontends, DistributionServer, FleetWide, Frontend, Haproxy, Hls,
-    IngestionServer, Protocols, RtmpFrontends, RtspEncryption, Server, Servers, User, WebRtc,
+    IngestionServer, Protocols, RtmpFrontends, RtspEncryption, Server, User, WebRtc,
 };
 
 fn golden(name: &str, rendered: &str) {
@@ -28,12 +28,12 @@ fn fleet() -> Credential {
     Credential::new("fleet", "0123456789abcdef0123456789abcdef")
 }
 
-fn servers(names: &[&str], port: u16) -> Servers {
+fn servers(names: &[&str], port: u16) -> Vec<Server> {
     let server = |(index, name): (usize, &&str)| {
         let host = format!("10.0.0.{}", index + 11);
         Server::new(*name, format!("{host}:{port}"), at(&format!("{host}:8790")))
     };
-    Servers::List(names.iter().enumerate().map(server).collect())
+    names.iter().enumerate().map(server).collect()
 }
 
 #[test]
@@ -44,13 +44,13 @@ fn an_ingestion_node_by_default() {
 #[test]
 fn an_ingestion_node_with_everything() {
     let mut server = IngestionServer::new(fleet());
-    server.fleet.rtsp_encryption =
+    server.common.fleet.rtsp_encryption =
         RtspEncryption::Optional { address: at("0.0.0.0:8322"), key: "tls.key".into(), certificate: "tls.crt".into() };
-    server.auth = Auth::Internal {
+    server.common.auth = Auth::Internal {
         users: vec![User::named("camera", "sha256:BdSWkrdV+ZxFBLUQQY7+7uv9RmiSVA8nrPmjGjJtZQQ=", [Action::Publish])],
     };
-    server.trusted_proxies = vec!["10.0.0.0/24".into()];
-    server.protocols =
+    server.common.trusted_proxies = vec!["10.0.0.0/24".into()];
+    server.common.protocols =
         Protocols { rtmp: Some(at("0.0.0.0:1935")), srt: Some(at("0.0.0.0:8890")), moq: Some(at("0.0.0.0:8892")) };
     golden("ingestion_full.yml", &server.render().unwrap());
 }
@@ -63,8 +63,8 @@ fn a_distribution_node_by_default() {
 #[test]
 fn a_distribution_node_with_everything() {
     let mut server = DistributionServer::new(fleet(), "dist-1", at("127.0.0.1:8700"));
-    server.auth = Auth::Agent { address: at("127.0.0.1:8710") };
-    server.trusted_proxies = vec!["10.0.0.3/32".into()];
+    server.common.auth = Auth::Agent { address: at("127.0.0.1:8710") };
+    server.common.trusted_proxies = vec!["10.0.0.3/32".into()];
     server.hls = Some(Hls { believes_all: true, ..Hls::new(at("0.0.0.0:8888")) });
     server.webrtc = Some(WebRtc {
         address: at("0.0.0.0:8889"),
@@ -131,13 +131,15 @@ fn what_cannot_be_rendered_names_the_setting() {
         change(&mut server);
         server.render().unwrap_err().setting
     };
-    assert_eq!(ingestion(|s| s.api = at("0.0.0.0:9997")), "api");
-    assert_eq!(ingestion(|s| s.metrics = s.api), "metrics");
-    assert_eq!(ingestion(|s| s.fleet.write_queue_size = 1000), "fleet.write_queue_size");
-    assert_eq!(ingestion(|s| s.fleet.udp_max_payload_size = 1500), "fleet.udp_max_payload_size");
-    assert_eq!(ingestion(|s| s.fleet.credential.password = "a b".into()), "fleet.credential.password");
+    assert_eq!(ingestion(|s| s.common.api = at("0.0.0.0:9997")), "api");
+    assert_eq!(ingestion(|s| s.common.metrics = s.common.api), "metrics");
+    assert_eq!(ingestion(|s| s.common.fleet.write_queue_size = 1000), "fleet.write_queue_size");
+    assert_eq!(ingestion(|s| s.common.fleet.udp_max_payload_size = 1500), "fleet.udp_max_payload_size");
+    assert_eq!(ingestion(|s| s.common.fleet.credential.password = "a b".into()), "fleet.credential.password");
     assert_eq!(
-        ingestion(|s| s.auth = Auth::Internal { users: vec![User::named("cam", "pass word", [Action::Publish])] }),
+        ingestion(
+            |s| s.common.auth = Auth::Internal { users: vec![User::named("cam", "pass word", [Action::Publish])] }
+        ),
         "auth.users[0].password"
     );
     assert_eq!(
@@ -146,16 +148,16 @@ fn what_cannot_be_rendered_names_the_setting() {
     );
     let node = DistributionServer::new(fleet(), "dist 1", at("127.0.0.1:8700"));
     assert_eq!(node.render().unwrap_err().setting, "node");
-    let balancer = |servers: Servers| {
+    let balancer = |servers: Vec<Server>| {
         let mut balancer = Haproxy::new("lb-1");
         balancer.ingestion = Some(Frontend { bind: at("127.0.0.1:8554"), servers });
         balancer.render().unwrap_err().setting
     };
     let agent = at("10.0.0.1:8790");
     let twice = vec![Server::new("a", "10.0.0.1:1", agent), Server::new("a", "10.0.0.2:1", agent)];
-    assert_eq!(balancer(Servers::List(twice)), "ingestion.servers[1]");
+    assert_eq!(balancer(twice), "ingestion.servers[1]");
     let injected = vec![Server::new("a", "10.0.0.1:1 backup", agent)];
-    assert_eq!(balancer(Servers::List(injected)), "ingestion.servers[0].address");
+    assert_eq!(balancer(injected), "ingestion.servers[0].address");
     assert_eq!(Haproxy::new("lb-1").render().unwrap_err().setting, "ingestion, distribution");
 }
 

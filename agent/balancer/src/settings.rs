@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Servers, Tls};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 use mtxfleet_wire::{NodeId, Role, fnv1a};
 
 use crate::fleet::{Fleet, Node, server_name};
@@ -80,7 +80,7 @@ impl Frontends {
                     (None, None) => Server { tls: node.tls == Some(true), ..at(node.rtsp.port()) },
                 }
             });
-            Servers::List(server.collect())
+            server.collect::<Vec<_>>()
         };
         let player =
             |(bind, port): (SocketAddr, u16)| Frontend { bind, servers: servers(Role::Distribution, Some(port)) };
@@ -92,7 +92,7 @@ impl Frontends {
                 let server = Server::new(server_name(id), node.http()?, node.agent_check);
                 Some(if node.offers.agent.is_some() { verified(server) } else { server })
             };
-            Servers::List(fleet.nodes.iter().filter_map(agent).collect())
+            fleet.nodes.iter().filter_map(agent).collect()
         };
         let readers = self.distribution.map(|bind| Frontend { bind, servers: servers(Role::Distribution, None) });
         Haproxy {

@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use mediamtx_config::{
-    DistributionFrontends, Document, Frontend, Haproxy, RtmpFrontends, Server, Servers, Tls, WebRtc,
-};
+use mediamtx_config::{DistributionFrontends, Document, Frontend, Haproxy, RtmpFrontends, Server, Tls, WebRtc};
 
 use super::account::{Owner, as_owner_of, become_owner_of};
 use super::output::say;
@@ -246,7 +244,7 @@ impl HaproxyFlags {
 }
 
 const fn frontend(bind: SocketAddr, servers: Vec<Server>) -> Frontend {
-    Frontend { bind, servers: Servers::List(servers) }
+    Frontend { bind, servers }
 }
 
 /// The same nodes, another of their protocols, which they speak plainly.

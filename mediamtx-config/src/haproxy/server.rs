@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-use super::{DistributionFrontends, Frontend, HAS_WEIGHTS, Haproxy, Server, Servers, backend};
+use super::{DistributionFrontends, Frontend, HAS_WEIGHTS, Haproxy, Server, backend};
 use crate::setting;
 
 /// One server of one backend, as a HAProxy that runs is told of it (its Management Guide, 9.3, `add server`).
@@ -52,8 +52,7 @@ impl Haproxy {
         ];
         let mut live = Vec::new();
         for (backend, servers, kind) in backends {
-            let Some(Servers::List(list)) = &servers else { continue };
-            for (server, id) in self.with_ids(list) {
+            for (server, id) in self.with_ids(&servers.unwrap_or_default()) {
                 let Ok(address) = server.address.parse() else { continue };
                 let (name, agent, tls) = (server.name.clone(), server.agent, server.tls);
                 let is_verified = server.trusted.is_some();
@@ -88,10 +87,9 @@ impl Haproxy {
     }
 }
 
-pub(super) fn servers(haproxy: &Haproxy, backend: &str, servers: &Servers, kind: Kind, out: &mut String) {
+pub(super) fn servers(haproxy: &Haproxy, backend: &str, servers: &[Server], kind: Kind, out: &mut String) {
     _ = writeln!(out, "    default-server {}", haproxy.defaults(kind));
-    let Servers::List(list) = servers;
-    for (server, id) in haproxy.with_ids(list) {
+    for (server, id) in haproxy.with_ids(servers) {
         let (name, address) = (&server.name, &server.address);
         let send = format!(r#""{}/{backend}/{name}\n{HAS_WEIGHTS}\n""#, haproxy.name);
         let (checks, encryption) = (checks(server, id, &send), encryption(server));

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtspEncryption, Server, Servers, Tls};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtspEncryption, Server, Tls};
 
 use crate::server;
 use crate::support::{Folder, Running, free, program, read_head, run, wait_for};
@@ -101,8 +101,8 @@ impl Node {
     }
 }
 
-pub fn listed(nodes: &[Node]) -> Servers {
-    Servers::List(nodes.iter().map(|node| Server::new(node.name, node.address, node.agent)).collect())
+pub fn listed(nodes: &[Node]) -> Vec<Server> {
+    nodes.iter().map(|node| Server::new(node.name, node.address, node.agent)).collect()
 }
 
 pub fn balancer(haproxy: &Path, folder: &Folder, settings: &Haproxy, nodes: &[Node]) -> Running {
@@ -343,14 +343,14 @@ fn a_server_is_told_its_clients_own_address() {
     let Some((haproxy, mediamtx)) = program("haproxy").zip(program("mediamtx")) else { return };
     let folder = Folder::new("proxy");
     let mut rendered = server::ingestion(&folder);
-    rendered.trusted_proxies = vec!["127.0.0.1/32".into()];
-    let _server = server::start(&mediamtx, &folder, "i.yml", &rendered.render().unwrap(), rendered.api);
+    rendered.common.trusted_proxies = vec!["127.0.0.1/32".into()];
+    let _server = server::start(&mediamtx, &folder, "i.yml", &rendered.render().unwrap(), rendered.common.api);
     let nodes = [Node::start("ing-1", "RTSP/1.0")];
     let mut settings = Haproxy::new("lb-1");
     let (bind, socket) = (free(), folder.0.join("stats.sock"));
     settings.stats_socket = Some(socket.display().to_string());
     settings.send_proxy = true;
-    let servers = Servers::List(vec![Server::new("ing-1", rendered.rtsp, nodes[0].agent)]);
+    let servers = vec![Server::new("ing-1", rendered.common.rtsp, nodes[0].agent)];
     settings.ingestion = Some(Frontend { bind, servers });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
 
@@ -358,11 +358,11 @@ fn a_server_is_told_its_clients_own_address() {
     let answer = ask(&mut camera, &format!("OPTIONS rtsp://{bind}/cam1 RTSP/1.0\r\nCSeq: 1"));
     assert!(answer.as_ref().is_some_and(|answer| answer.starts_with("RTSP/1.0 200 ")), "{answer:?}");
     let own = camera.local_addr().unwrap().to_string();
-    let connections = server::json(rendered.api, "/v3/rtspconns/list");
+    let connections = server::json(rendered.common.api, "/v3/rtspconns/list");
     let seen = connections["items"].as_array().unwrap().iter().any(|connection| connection["remoteAddr"] == *own);
     assert!(seen, "{own} is not in {connections}");
 
-    let servers = Servers::List(vec![Server::new("ing-2", rendered.rtsp, nodes[0].agent)]);
+    let servers = vec![Server::new("ing-2", rendered.common.rtsp, nodes[0].agent)];
     settings.ingestion = Some(Frontend { bind, servers });
     let said = tell(&socket, &settings.live_servers()[0].add);
     assert!(said.contains("New server registered"), "while HAProxy runs: {said}");
@@ -378,15 +378,15 @@ fn a_server_that_speaks_tls_only_is_checked_and_reached_through_it() {
     let mut rendered = server::ingestion(&folder);
     let address = free();
     let [key, certificate] = ["tls.key", "tls.crt"].map(|name| folder.0.join(name).display().to_string());
-    rendered.fleet.rtsp_encryption = RtspEncryption::Strict { address, key, certificate };
-    let _server = server::start(&mediamtx, &folder, "i.yml", &rendered.render().unwrap(), rendered.api);
+    rendered.common.fleet.rtsp_encryption = RtspEncryption::Strict { address, key, certificate };
+    let _server = server::start(&mediamtx, &folder, "i.yml", &rendered.render().unwrap(), rendered.common.api);
     let nodes = [Node::start("ing-1", "RTSP/1.0")];
     let mut settings = Haproxy::new("lb-1");
     let (bind, socket) = (free(), folder.0.join("stats.sock"));
     settings.stats_socket = Some(socket.display().to_string());
     settings.check_interval = Duration::from_millis(100);
     let server = Server { tls: true, ..Server::new("ing-1", address, nodes[0].agent) };
-    settings.ingestion = Some(Frontend { bind, servers: Servers::List(vec![server]) });
+    settings.ingestion = Some(Frontend { bind, servers: vec![server] });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
 
     let checked = || -> Option<bool> {

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Servers};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy};
 
 use crate::balancer::{Node, PATIENCE, ask, balancer, connect, header, listed, rtsp, with_file};
 use crate::support::{Folder, free, get, program, wait_for};
@@ -21,7 +21,7 @@ fn hls_only() -> (SocketAddr, Haproxy, [Node; 3]) {
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let (bind, mut settings) = (free(), Haproxy::new("lb-1"));
     settings.agent_interval = Duration::from_millis(200);
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     let hls = Some(Frontend { bind, servers: listed(&nodes) });
     settings.distribution = Some(DistributionFrontends { hls, ..DistributionFrontends::rtsp_only(unused) });
     (bind, settings, nodes)
@@ -145,7 +145,7 @@ fn an_hls_viewer_stays_on_a_draining_node_until_it_opens_a_new_session() {
     let mut settings = Haproxy::new("lb-1");
     let (bind, whep) = (free(), free());
     settings.agent_interval = Duration::from_millis(200);
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
         hls: Some(Frontend { bind, servers: listed(&nodes) }),
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),
@@ -195,7 +195,7 @@ fn a_streams_address_shows_our_player_once_mediamtx_lets_somebody_in() {
     let nodes = [Node::start("dist-1", "HTTP/1.1")];
     let mut settings = Haproxy::new("lb-1");
     let (hls, whep) = (free(), free());
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
         hls: Some(Frontend { bind: hls, servers: listed(&nodes) }),
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),
@@ -222,7 +222,7 @@ fn a_player_is_told_its_node_by_the_sessions_address_and_asks_that_nodes_agent()
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let bind = free();
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     let whep = Some(Frontend { bind, servers: listed(&nodes) });
     settings.distribution = Some(DistributionFrontends { whep, ..DistributionFrontends::rtsp_only(unused) });
     let _balancer = balancer(&haproxy, &folder, &settings, &nodes);
@@ -285,7 +285,7 @@ fn a_stream_that_was_popular_has_its_players_at_home_again() {
     let nodes = ["dist-1", "dist-2", "dist-3"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let whep = free();
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
         // Two requests would else be on two servers.
         balance_factor: 10_000,
@@ -309,7 +309,7 @@ fn odd_addresses_are_answered_and_slow_clients_hold_nobody_up() {
     let nodes = ["dist-1", "dist-2"].map(|name| Node::start(name, "HTTP/1.1"));
     let mut settings = Haproxy::new("lb-1");
     let (hls, whep) = (free(), free());
-    let unused = Frontend { bind: free(), servers: Servers::List(Vec::new()) };
+    let unused = Frontend { bind: free(), servers: Vec::new() };
     settings.distribution = Some(DistributionFrontends {
         hls: Some(Frontend { bind: hls, servers: listed(&nodes) }),
         whep: Some(Frontend { bind: whep, servers: listed(&nodes) }),

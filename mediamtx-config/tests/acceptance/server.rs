@@ -25,7 +25,7 @@ const AS_FLEET: &str = "Authorization: Basic ZmxlZXQ6MDEyMzQ1Njc4OWFiY2RlZjAxMjM
 
 pub fn ingestion(folder: &Folder) -> IngestionServer {
     let mut server = IngestionServer::new(fleet());
-    (server.rtsp, server.api, server.metrics) = (free(), free(), free());
+    (server.common.rtsp, server.common.api, server.common.metrics) = (free(), free(), free());
     let recording = server.recording.as_mut().unwrap();
     recording.playback = free();
     recording.dir = folder.0.join("rec").to_str().unwrap().to_owned();
@@ -34,7 +34,7 @@ pub fn ingestion(folder: &Folder) -> IngestionServer {
 
 fn distribution(resolver: SocketAddr) -> DistributionServer {
     let mut server = DistributionServer::new(fleet(), "dist-1", resolver);
-    (server.rtsp, server.api, server.metrics) = (free(), free(), free());
+    (server.common.rtsp, server.common.api, server.common.metrics) = (free(), free(), free());
     server
 }
 
@@ -93,19 +93,19 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
     let Some(mediamtx) = program("mediamtx") else { return };
     let folder = Folder::new("ingestion");
     let mut server = ingestion(&folder);
-    server.auth = Auth::Internal { users: vec![User::named("cam", "s3cret!", [Action::Publish])] };
-    let running = start(&mediamtx, &folder, "i.yml", &server.render().unwrap(), server.api);
+    server.common.auth = Auth::Internal { users: vec![User::named("cam", "s3cret!", [Action::Publish])] };
+    let running = start(&mediamtx, &folder, "i.yml", &server.render().unwrap(), server.common.api);
 
-    assert_eq!(get(server.api, "/v3/info", "").unwrap().0, 401, "without the fleet's credential");
+    assert_eq!(get(server.common.api, "/v3/info", "").unwrap().0, 401, "without the fleet's credential");
     let playback = server.recording.as_ref().unwrap().playback;
     assert_eq!(
         listeners(running.0.id()),
-        expected(&[server.rtsp, server.api, server.metrics, playback], &[]),
+        expected(&[server.common.rtsp, server.common.api, server.common.metrics, playback], &[]),
         "what was not asked for must be off"
     );
     let off = Value::from(false);
     assert_holds(
-        &json(server.api, "/v3/config/global/get"),
+        &json(server.common.api, "/v3/config/global/get"),
         &[
             ("rtspTransports", serde_json::json!(["tcp"])),
             ("rtspEncryption", "no".into()),
@@ -120,7 +120,7 @@ fn an_ingestion_node_runs_with_what_was_asked_and_opens_nothing_else() {
         ],
     );
     assert_holds(
-        &json(server.api, "/v3/config/pathdefaults/get"),
+        &json(server.common.api, "/v3/config/pathdefaults/get"),
         &[
             ("record", true.into()),
             ("recordFormat", "fmp4".into()),
@@ -138,20 +138,23 @@ fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
     let folder = Folder::new("distribution");
     let mut server = distribution(free());
     {
-        let running = start(&mediamtx, &folder, "off.yml", &server.render().unwrap(), server.api);
-        assert_eq!(listeners(running.0.id()), expected(&[server.rtsp, server.api, server.metrics], &[]));
+        let running = start(&mediamtx, &folder, "off.yml", &server.render().unwrap(), server.common.api);
+        assert_eq!(
+            listeners(running.0.id()),
+            expected(&[server.common.rtsp, server.common.api, server.common.metrics], &[])
+        );
     }
     let (hls, whep, media) = (free(), free(), free());
     server.hls = Some(Hls { believes_all: true, ..Hls::new(hls) });
     let additional_hosts = vec!["203.0.113.7".into()];
     server.webrtc = Some(WebRtc { address: whep, udp: media, tcp: Some(media), additional_hosts });
-    let running = start(&mediamtx, &folder, "on.yml", &server.render().unwrap(), server.api);
-    let all = expected(&[server.rtsp, server.api, server.metrics, hls, whep, media], &[media]);
+    let running = start(&mediamtx, &folder, "on.yml", &server.render().unwrap(), server.common.api);
+    let all = expected(&[server.common.rtsp, server.common.api, server.common.metrics, hls, whep, media], &[media]);
     assert_eq!(listeners(running.0.id()), all);
     let everybody = serde_json::json!(["0.0.0.0/0", "::/0"]);
-    assert_holds(&json(server.api, "/v3/config/global/get"), &[("hlsTrustedProxies", everybody)]);
+    assert_holds(&json(server.common.api, "/v3/config/global/get"), &[("hlsTrustedProxies", everybody)]);
     assert_holds(
-        &json(server.api, "/v3/config/paths/list")["items"][0],
+        &json(server.common.api, "/v3/config/paths/list")["items"][0],
         &[
             ("name", "~^(.+)$".into()),
             ("sourceOnDemand", true.into()),
@@ -161,9 +164,9 @@ fn a_distribution_node_opens_hls_and_webrtc_only_when_asked() {
             ("record", false.into()),
         ],
     );
-    assert_eq!(get(server.api, "/v3/info", "").unwrap().0, 401, "without a credential, from loopback too");
+    assert_eq!(get(server.common.api, "/v3/info", "").unwrap().0, 401, "without a credential, from loopback too");
     let foreign = format!("Origin: http://elsewhere.example\r\n{AS_FLEET}");
-    let (status, head, _) = get(server.api, "/v3/info", &foreign).unwrap();
+    let (status, head, _) = get(server.common.api, "/v3/info", &foreign).unwrap();
     assert!(status == 200 && !head.to_lowercase().contains("access-control-allow-origin"), "{head}");
 }
 
@@ -203,21 +206,21 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     };
     let folder = Folder::new("chain");
     let mut owner = ingestion(&folder);
-    owner.auth = Auth::Internal { users: vec![User::named("cam", "s3cret", [Action::Publish])] };
-    let (resolver, questions) = responder(owner.rtsp);
+    owner.common.auth = Auth::Internal { users: vec![User::named("cam", "s3cret", [Action::Publish])] };
+    let (resolver, questions) = responder(owner.common.rtsp);
     let replica = distribution(resolver);
-    let _owner = start(&mediamtx, &folder, "i.yml", &owner.render().unwrap(), owner.api);
-    let _replica = start(&mediamtx, &folder, "d.yml", &replica.render().unwrap(), replica.api);
+    let _owner = start(&mediamtx, &folder, "i.yml", &owner.render().unwrap(), owner.common.api);
+    let _replica = start(&mediamtx, &folder, "d.yml", &replica.render().unwrap(), replica.common.api);
 
-    let publish = format!("rtsp://cam:s3cret@{}/site/cam1", owner.rtsp);
+    let publish = format!("rtsp://cam:s3cret@{}/site/cam1", owner.common.rtsp);
     let arguments = "-v error -re -f lavfi -i testsrc2=size=160x120:rate=25 -c:v libx264 -preset ultrafast -g 25 -f rtsp \
                      -rtsp_transport tcp";
     let _camera = Running::start(Command::new(&ffmpeg).args(arguments.split_whitespace()).arg(&publish));
     wait_for("the camera is there", PATIENCE, || {
-        (json(owner.api, "/v3/paths/list")["items"][0]["available"] == true).then_some(())
+        (json(owner.common.api, "/v3/paths/list")["items"][0]["available"] == true).then_some(())
     });
 
-    let read = format!("rtsp://{}/site/cam1?worker=w1&leg=l1", replica.rtsp);
+    let read = format!("rtsp://{}/site/cam1?worker=w1&leg=l1", replica.common.rtsp);
     let probe = "-v error -rtsp_transport tcp -timeout 10000000 -count_packets -read_intervals %+#25 -show_entries \
                  stream=codec_name,nb_read_packets -of csv=p=0";
     let arguments: Vec<&str> = probe.split_whitespace().chain([read.as_str()]).collect();
@@ -226,7 +229,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
 
     let asked = questions.try_iter().find(|line| line.starts_with("DESCRIBE")).unwrap();
     assert_eq!(asked, format!("DESCRIBE rtsp://{resolver}/site/cam1?pull=dist-1 RTSP/1.0"), "no credential in the URL");
-    let sessions = json(owner.api, "/v3/rtspsessions/list");
+    let sessions = json(owner.common.api, "/v3/rtspsessions/list");
     let pull = sessions["items"].as_array().unwrap().iter().find(|session| session["state"] == "read").unwrap();
     // The resolver's question carries the source's query, the pull that follows carries Location's.
     assert_holds(
@@ -235,7 +238,7 @@ fn a_camera_reaches_a_reader_through_the_resolver_and_can_be_played_back() {
     );
 
     let (anonymous, _) =
-        run(&ffprobe, &["-v", "error", "-rtsp_transport", "tcp", &format!("rtsp://{}/site/cam1", owner.rtsp)]);
+        run(&ffprobe, &["-v", "error", "-rtsp_transport", "tcp", &format!("rtsp://{}/site/cam1", owner.common.rtsp)]);
     assert!(!anonymous, "nobody but the fleet reads on an ingestion node");
 
     let playback = owner.recording.as_ref().unwrap().playback;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Servers};
+use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server};
 use mtxfleet_wire::{NodeId, Role};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -72,11 +72,11 @@ impl Balancer {
         let socket = dir.join("haproxy.sock");
         let settings = Haproxy {
             stats_socket: Some(socket.display().to_string()),
-            ingestion: Some(Frontend { bind: ingest, servers: Servers::List(ingestion) }),
+            ingestion: Some(Frontend { bind: ingest, servers: ingestion }),
             distribution: Some(DistributionFrontends {
                 hls: web.as_ref().map(|web| web.hls.clone()),
                 whep: web.as_ref().map(|web| web.whep.clone()),
-                ..DistributionFrontends::rtsp_only(Frontend { bind: live, servers: Servers::List(distribution) })
+                ..DistributionFrontends::rtsp_only(Frontend { bind: live, servers: distribution })
             }),
             rtmp: RtmpFrontends { ingestion: rtmp, distribution: None },
             ..Haproxy::new(NAME)

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use mediamtx_config::{Action, Auth, Credential, IngestionServer, User};
+use mediamtx_config::{Action, Auth, Common, Credential, IngestionServer, User};
 
 use super::address::Loopback;
 use super::agent::client;
@@ -33,16 +33,10 @@ impl CameraBox {
         let mut loopback = Loopback::next();
         let (at, api, metrics) = (loopback.port()?, loopback.port()?, loopback.port()?);
         let viewer = User::named(USER, PASSWORD, [Action::Read]);
-        let text = IngestionServer {
-            rtsp: at,
-            api,
-            metrics,
-            anonymous_loopback_api: true,
-            auth: Auth::Internal { users: vec![User::anyone([Action::Publish]), viewer] },
-            recording: None,
-            ..IngestionServer::new(Credential::new("nobody", "nothing"))
-        }
-        .render()?;
+        let usual = IngestionServer::new(Credential::new("nobody", "nothing")).common;
+        let auth = Auth::Internal { users: vec![User::anyone([Action::Publish]), viewer] };
+        let common = Common { rtsp: at, api, metrics, anonymous_loopback_api: true, auth, ..usual };
+        let text = IngestionServer { common, recording: None }.render()?;
         let file = dir.join("camera-box.yml");
         std::fs::write(&file, text).with_context(|| file.display().to_string())?;
         let binary = server_binary::find_stand_in()?;

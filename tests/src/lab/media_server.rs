@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use mediamtx_config::{Credential, DistributionServer, Hls, IngestionServer, LogLevel, Protocols, Recording, WebRtc};
+use mediamtx_config::{Common, Credential, DistributionServer, Hls, IngestionServer, Protocols, Recording, WebRtc};
 use mtxfleet_wire::{NodeId, Role};
 
 use super::address::Loopback;
@@ -112,41 +112,43 @@ impl MediaServer {
         dir: &Path,
         logs: &Path,
     ) -> Result<Self> {
+        let common = |protocols, usual| Common {
+            rtsp: at.rtsp,
+            api: at.api,
+            metrics: at.metrics,
+            // Tests look at it as they like; the agent shows its credential.
+            anonymous_loopback_api: true,
+            protocols,
+            ..usual
+        };
         let text = match role {
-            Role::Ingestion => IngestionServer {
-                rtsp: at.rtsp,
-                api: at.api,
-                metrics: at.metrics,
-                // Tests look at it as they like; the agent shows its credential.
-                anonymous_loopback_api: true,
-                recording: Some(Recording {
-                    dir: dir.join("recordings").display().to_string(),
-                    playback: at.playback,
-                    ..Recording::default()
-                }),
-                protocols: Protocols { rtmp: at.rtmp, ..Protocols::default() },
-                log_level: LogLevel::Info,
-                ..IngestionServer::new(fleet.clone())
+            Role::Ingestion => {
+                let usual = IngestionServer::new(fleet.clone());
+                IngestionServer {
+                    common: common(Protocols { rtmp: at.rtmp, ..Protocols::default() }, usual.common),
+                    recording: Some(Recording {
+                        dir: dir.join("recordings").display().to_string(),
+                        playback: at.playback,
+                        ..Recording::default()
+                    }),
+                }
+                .render()?
             }
-            .render()?,
-            Role::Distribution => DistributionServer {
-                rtsp: at.rtsp,
-                api: at.api,
-                metrics: at.metrics,
-                // Tests look at it as they like; the agent shows its credential.
-                anonymous_loopback_api: true,
-                hls: at.web.map(|web| Hls::new(web.hls)),
-                webrtc: at.web.map(|web| WebRtc {
-                    address: web.whep,
-                    udp: web.media,
-                    tcp: None,
-                    additional_hosts: vec![web.media.ip().to_string()],
-                }),
-                protocols: Protocols { moq: at.web.map(|web| web.moq), ..Protocols::default() },
-                log_level: LogLevel::Info,
-                ..DistributionServer::new(fleet.clone(), node.as_str(), at.resolver)
+            Role::Distribution => {
+                let usual = DistributionServer::new(fleet.clone(), node.as_str(), at.resolver);
+                DistributionServer {
+                    common: common(Protocols { moq: at.web.map(|web| web.moq), ..Protocols::default() }, usual.common),
+                    hls: at.web.map(|web| Hls::new(web.hls)),
+                    webrtc: at.web.map(|web| WebRtc {
+                        address: web.whep,
+                        udp: web.media,
+                        tcp: None,
+                        additional_hosts: vec![web.media.ip().to_string()],
+                    }),
+                    ..usual
+                }
+                .render()?
             }
-            .render()?,
         };
         Self::start_with(binary, node, at, &text, dir, logs)
     }

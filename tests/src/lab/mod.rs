@@ -46,7 +46,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use mediamtx_config::{Frontend, Server, Servers};
+use mediamtx_config::{Frontend, Server};
 use mtxfleet_wire::{NodeId, Role};
 
 use address::Loopback;
@@ -273,7 +273,7 @@ impl Builder {
         // In front of those nodes that have such a listener.
         let frontend = |bind: SocketAddr, at: fn(Listeners) -> Option<SocketAddr>| {
             let server = |node: &Node| Some(Server::new(node.id.as_str(), at(node.server.at)?, node.agent_check));
-            Frontend { bind, servers: Servers::List(nodes.iter().filter_map(server).collect()) }
+            Frontend { bind, servers: nodes.iter().filter_map(server).collect() }
         };
         let rtmp = if self.rtmp { Some(frontend(loopback.port()?, |at| at.rtmp)) } else { None };
         let web = if self.web && shared.settings.tls != Some("all") {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use mediamtx_config::{Action, Auth, Credential, DistributionServer, IngestionServer, Recording};
+use mediamtx_config::{Action, Auth, Common, Credential, DistributionServer, IngestionServer, Recording};
 use mtxfleet_tests::{
     lab::{
         address::Loopback,
@@ -131,35 +131,29 @@ impl Pair {
         let folder = tempfile::tempdir()?;
         let [rtsp, api, metrics, playback] = ports()?;
         let (user, password) = FLEET.split_once(':').context("user:password")?;
+        let usual = IngestionServer::new(Credential::new(user, password)).common;
         let mut settings = IngestionServer {
-            rtsp,
-            api,
-            metrics,
-            auth: Auth::anyone([Action::Publish]),
-            anonymous_loopback_api: false,
+            common: Common { rtsp, api, metrics, auth: Auth::anyone([Action::Publish]), ..usual },
             recording: Some(Recording {
                 dir: folder.path().join("recordings").display().to_string(),
                 playback,
                 ..Recording::default()
             }),
-            ..IngestionServer::new(Credential::new(user, password))
         };
-        settings.fleet.write_queue_size = WRITE_QUEUE;
+        settings.common.fleet.write_queue_size = WRITE_QUEUE;
         let listens = [rtsp, api, metrics];
         let mut ingestion = Server::start("ingestion", &ingestion, listens, &settings.render()?, &folder)?;
         ingestion.playback = Some(playback);
         let redirector = Redirector::start(rtsp).await?;
         let [rtsp, api, metrics] = ports()?;
+        let usual = DistributionServer::new(Credential::new(user, password), "dist-1", redirector.address);
         let mut settings = DistributionServer {
-            rtsp,
-            api,
-            metrics,
-            anonymous_loopback_api: false,
+            common: Common { rtsp, api, metrics, ..usual.common },
             start_timeout: START_TIMEOUT,
             close_after: CLOSE_AFTER,
-            ..DistributionServer::new(Credential::new(user, password), "dist-1", redirector.address)
+            ..usual
         };
-        settings.fleet.write_queue_size = WRITE_QUEUE;
+        settings.common.fleet.write_queue_size = WRITE_QUEUE;
         let listens = [rtsp, api, metrics];
         let distribution = Server::start("distribution", &distribution, listens, &settings.render()?, &folder)?;
         let pair = Pair { ingestion, distribution, redirector, samples, folder };

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use mediamtx_config::{DistributionFrontends, Frontend, Server, Servers};
+use mediamtx_config::{DistributionFrontends, Frontend, Server};
 use mtxfleet_state::state_dir::{StateDir, Writer};
 use mtxfleet_testing::real_server::{Process, SOON, find, free_address, wait_for};
 use tokio::net::UnixStream;
@@ -216,8 +216,7 @@ impl Haproxy {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("stats");
         let (server, agent) = (healthy_server().await, check.local_addr());
-        let frontend =
-            || Frontend { bind: free_address(), servers: Servers::List(vec![Server::new("d1", server, agent)]) };
+        let frontend = || Frontend { bind: free_address(), servers: vec![Server::new("d1", server, agent)] };
         let rendered = mediamtx_config::Haproxy {
             stats_socket: Some(socket.display().to_string()),
             agent_interval: Duration::from_millis(300),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context as _;
 use mediamtx_config::{
-    Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording, RtspEncryption,
+    Common, Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording, RtspEncryption,
 };
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, text_of};
@@ -72,11 +72,17 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         players_pem: (config.cluster.tls == ClusterTls::All).then(|| rendered.fleet_pem.display().to_string()),
         ..usual
     };
-    let auth = config.access.as_ref().map(|access| access.auth(config.node.role));
-    let trusted_proxies = config.access.iter().flat_map(|access| &access.balancers).map(ToString::to_string).collect();
-    let protocols = rendered.protocols;
-    // As it was before there was [access]: programs of the same machine may read what MediaMTX says.
-    let anonymous_loopback_api = config.access.is_none();
+    let common = Common {
+        fleet: fleet.clone(),
+        rtsp,
+        api,
+        metrics,
+        auth: config.access.as_ref().unwrap_or(&Access::of_everybody()).auth(config.node.role),
+        // As it was before there was [access]: programs of the same machine may read what MediaMTX says.
+        anonymous_loopback_api: config.access.is_none(),
+        trusted_proxies: config.access.iter().flat_map(|access| &access.balancers).map(ToString::to_string).collect(),
+        protocols: rendered.protocols,
+    };
     let document = match config.node.role {
         Role::Ingestion => {
             let default = Recording::default();
@@ -85,22 +91,17 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
             // The agent has those deleted that are in the archive.
             let delete_after = if config.archive.is_some() { KEPT_AT_MOST } else { default.delete_after };
             let recording = rendered.record.then_some(Recording { dir, playback, delete_after });
-            let server = IngestionServer { anonymous_loopback_api, ..IngestionServer::new(fleet) };
-            let auth = auth.unwrap_or(server.auth.clone());
-            IngestionServer { rtsp, api, metrics, recording, trusted_proxies, protocols, auth, ..server }.document()
+            IngestionServer { common, recording }.document()
         }
         Role::Distribution => {
             let server = DistributionServer::new(fleet, config.node.id.as_str(), config.resolver.listen);
             let trusts = has_tls.then(|| Identity::of(&config.cluster.key.server_seed()).fingerprint());
             let origins = config.access.as_ref().and_then(|access| access.origins.clone());
             let origins = origins.or_else(|| config.cluster.strict.then(Vec::new));
-            let server = DistributionServer { anonymous_loopback_api, trusts, origins, ..server };
-            let auth = auth.unwrap_or(server.auth.clone());
             let believes_all = !config.access.as_ref().is_some_and(judges_addresses);
             let hls = rendered.hls.map(|address| Hls { believes_all, ..Hls::new(address) });
             let webrtc = rendered.webrtc.clone();
-            DistributionServer { rtsp, api, metrics, hls, webrtc, auth, trusted_proxies, protocols, ..server }
-                .document()
+            DistributionServer { common, hls, webrtc, trusts, origins, ..server }.document()
         }
     };
     Ok(document?)
