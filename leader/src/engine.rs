@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use mtxfleet_wire::{Mono, UnixMillis};
 
-pub use decision::{Decision, Outcome, Reason, Rule};
+pub use decision::{Decision, Reason, Rule};
+pub use mtxfleet_wire::OutcomeView as Outcome;
 pub use policy::{Lead, Metric, MetricRule, Policy, PolicyError};
 use schedule::Timetable;
 pub use schedule::{InForce, Schedule};

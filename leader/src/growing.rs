@@ -22,7 +22,7 @@ use mtxfleet_wire::{InstanceId, Liveness, Mono, NodeState, Role, ServerHealth, T
 use crate::calls::{Asker, Calls};
 use crate::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Group, Instance};
 use crate::engine::Metric;
-use crate::term_check::{Clearance, TermAnswer, TermCheck};
+use crate::term_check::{Clearance, FencedAnswer, TermCheck};
 use crate::{Member, Note};
 pub use launches::LaunchTimes;
 use launches::Launches;
@@ -257,20 +257,20 @@ impl Growing {
     }
 
     /// The answer to [`Ask::CheckTerm`]. One that nobody waits for changes nothing.
-    pub fn term_checked(&mut self, now: Mono, number: u64, answer: TermAnswer) {
+    pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedAnswer) {
         if !self.term.answered(now, number, &answer) {
             return;
         }
         self.registry = None;
         match answer {
-            TermAnswer::Latest => {}
-            TermAnswer::Over => {
+            FencedAnswer::Written => {}
+            FencedAnswer::Superseded { .. } => {
                 if let Some(Mandate::Term { token, .. }) = self.mandate {
                     self.fenced = Some(token);
                 }
                 self.problem = Some(Note::TermOver);
             }
-            TermAnswer::Unreachable(why) => self.registry = Some(Note::RegistryAway(why)),
+            FencedAnswer::Unreachable(why) => self.registry = Some(Note::RegistryAway(why)),
         }
     }
 

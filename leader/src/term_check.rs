@@ -14,11 +14,15 @@ const GOOD_FOR: Duration = Duration::from_secs(1);
 /// After it could not be asked.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
+/// The registry's answer to writes that count only while their term is the latest. The question is such a write, of nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TermAnswer {
-    Latest,
-    /// The registry knows a later one, or another run of this one.
-    Over,
+pub enum FencedAnswer {
+    Written,
+    /// Nothing was written: the latest term has this number, and is not the writer's. (0: Redis has lost it.)
+    Superseded {
+        epoch: u64,
+    },
+    /// No answer in time; whether it was written is not known.
     Unreachable(String),
 }
 
@@ -64,13 +68,13 @@ impl TermCheck {
     }
 
     /// False for an answer that nobody waits for.
-    pub fn answered(&mut self, now: Mono, number: u64, answer: &TermAnswer) -> bool {
+    pub fn answered(&mut self, now: Mono, number: u64, answer: &FencedAnswer) -> bool {
         let is_awaited = matches!(self, Self::Asked { number: asked, .. } if *asked == number);
         if is_awaited {
             *self = match answer {
-                TermAnswer::Latest => Self::Passed { at: now },
-                TermAnswer::Over => Self::default(),
-                TermAnswer::Unreachable(_) => Self::Due { from: now + ASK_AGAIN },
+                FencedAnswer::Written => Self::Passed { at: now },
+                FencedAnswer::Superseded { .. } => Self::default(),
+                FencedAnswer::Unreachable(_) => Self::Due { from: now + ASK_AGAIN },
             };
         }
         is_awaited

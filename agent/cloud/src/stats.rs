@@ -37,7 +37,8 @@ struct Inner {
 }
 
 impl CloudStats {
-    pub(super) fn called(&self, call: &CloudCall, answer: &Result<CloudAnswer, CloudError>) {
+    /// A call, and what came of it.
+    pub fn called(&self, call: &CloudCall, answer: &Result<CloudAnswer, CloudError>) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         *inner.calls.entry((super::name(call), outcome(answer))).or_default() += 1;
         if let Ok(CloudAnswer::Group(group)) = answer {
@@ -52,19 +53,6 @@ impl CloudStats {
         let Some(last) = launches.last() else { return };
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.launch = [last.joined, last.serving, last.first_reader];
-    }
-
-    /// With something in every metric, for the test of their documentation.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn full() -> Arc<Self> {
-        let group = serde_json::from_str(r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#);
-        let stats = Self::default();
-        stats.called(&CloudCall::Describe, &Ok(CloudAnswer::Group(group.expect("a group"))));
-        let instance = mtxfleet_wire::InstanceId::new("i-1").expect("valid");
-        let second = Some(Duration::from_secs(1));
-        stats.launched(&[LaunchTimes { instance, joined: second, serving: second, first_reader: None }]);
-        Arc::new(stats)
     }
 
     /// For `/metrics`.
@@ -119,6 +107,11 @@ mod tests {
         stats.called(&CloudCall::Describe, &Err(CloudError::TimedOut));
         stats.called(&CloudCall::Describe, &Err(CloudError::TimedOut));
         assert_eq!(shown(), 1);
-        assert_eq!(CloudStats::full().samples().len(), 1 + 1 + 3 + 2);
+        let group = serde_json::from_str(r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#);
+        stats.called(&CloudCall::Describe, &Ok(CloudAnswer::Group(group.expect("a group"))));
+        let instance = mtxfleet_wire::InstanceId::new("i-1").expect("valid");
+        let second = Some(Duration::from_secs(1));
+        stats.launched(&[LaunchTimes { instance, joined: second, serving: second, first_reader: None }]);
+        assert_eq!(shown(), 2 + 1 + 3 + 2);
     }
 }

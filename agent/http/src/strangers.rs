@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mtxfleet_access::{Doorman, Question};
-use mtxfleet_mediamtx::{ConnectedClient, MediaMtx};
+use mtxfleet_mediamtx::MediaMtx;
 use mtxfleet_node::server::sample::ServerProblem;
 use mtxfleet_settings::FLEET_USER;
 use mtxfleet_wire::StrangerView;
@@ -18,7 +18,7 @@ pub async fn here(mediamtx: &MediaMtx, doorman: &Doorman) -> Result<Vec<Stranger
     Ok(clients)
 }
 
-fn question(client: &ConnectedClient) -> Question {
+fn question(client: &StrangerView) -> Question {
     let ip = client.address.parse::<SocketAddr>().map(|remote| remote.ip().to_canonical().to_string());
     Question {
         ip: ip.unwrap_or_default(),

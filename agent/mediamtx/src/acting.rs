@@ -7,21 +7,18 @@ use super::client::Client;
 use super::listing::{self, Configured, PROTOCOLS};
 use super::{MediaMtx, ServerProblem};
 
-/// One who publishes or reads, with the login that it has shown: told as one who has none would be.
-pub type ConnectedClient = StrangerView;
-
 impl MediaMtx {
-    /// Everybody who publishes or reads, members too.
+    /// Everybody who publishes or reads, members too, with the login that it has shown: told as one who has none would be.
     ///
     /// # Errors
     /// As [`Self::sample`].
-    pub async fn clients(&self) -> Result<Vec<ConnectedClient>, ServerProblem> {
+    pub async fn clients(&self) -> Result<Vec<StrangerView>, ServerProblem> {
         let list = async |client: &mut Client| {
             let mut all = Vec::new();
             for protocol in PROTOCOLS {
                 all.extend(listing::clients(client, protocol).await?.into_iter().flatten());
             }
-            all.retain(|client: &ConnectedClient| !client.stream.is_empty());
+            all.retain(|client: &StrangerView| !client.stream.is_empty());
             Ok(all)
         };
         self.act(list).await

@@ -39,7 +39,6 @@ use mtxfleet_platform::clock::Clock;
 use tokio::sync::{Mutex, watch};
 use url::Url;
 
-pub use acting::ConnectedClient;
 pub use client::SettingsError;
 pub use looking::look_at_server;
 pub use mtxfleet_platform::rfc3339;

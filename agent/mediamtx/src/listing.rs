@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 
 use mtxfleet_node::server::sample::{OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState, Takes};
+use mtxfleet_wire::StrangerView;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
 
-use super::acting::ConnectedClient;
 use super::client::{Client, excerpt};
 use super::closing::is_added;
 use super::paths_by_file::Marks;
@@ -67,11 +67,11 @@ pub(super) async fn sessions(
 pub(super) async fn clients(
     client: &mut Client,
     protocol: Protocol,
-) -> Result<Option<Vec<ConnectedClient>>, ServerProblem> {
+) -> Result<Option<Vec<StrangerView>>, ServerProblem> {
     let client_of = |RawClient { state, path, user, remote_addr }| {
         let stream = if state.as_deref() == Some("idle") { String::new() } else { path };
         let publishes = state.as_deref() == Some("publish");
-        Ok(ConnectedClient { stream, publishes, protocol: protocol.to_string(), address: remote_addr, user })
+        Ok(StrangerView { stream, publishes, protocol: protocol.to_string(), address: remote_addr, user })
     };
     read_whole(client, list(protocol), |body| parse(body, client_of), |client| &client.address).await
 }

@@ -8,6 +8,7 @@ pub use mtxfleet_leader::Peer;
 use mtxfleet_leader::cloud::{CloudAnswer, CloudError};
 use mtxfleet_leader::election::LeaseAnswer;
 use mtxfleet_leader::lifecycle::{Farewell, HookAnswer};
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_wire::{
     CameraFault, ControlOrder, DrainId, DrainOrder, DrainRefusal, Finding, NodeId, RenewalOrder, Role, SettingsReport,
     StreamName, Terms, WorkerReport,
@@ -18,7 +19,6 @@ use super::cameras::InventoryNews;
 use super::effect::BalancerWord;
 use super::health::availability::Record;
 use super::server::sample::{MachineSample, ServerProblem, ServerSample};
-use super::sizing::fenced::FencedAnswer;
 use super::verdict::names::StableNames;
 
 #[derive(Debug)]

@@ -26,6 +26,7 @@ use mtxfleet_leader::election::{Duty, Election, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_leader::{
     Assessed, Manner, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
 };
@@ -37,7 +38,7 @@ use super::{NodeSettings, View};
 use cloud::{Cloud, Permission};
 use controls::Controls;
 use decisions::{DecisionLog, Made};
-use fenced::{FencedAnswer, FencedWrites};
+use fenced::FencedWrites;
 use plans::Plans;
 use renewing::Renewing;
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
-use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
+use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_node::sizing::fenced::FencedWrites;
 use mtxfleet_testing::redis::TestRedis;
 use mtxfleet_wire::{ClusterName, DrainId, DrainRefusal, NodeId, RegistryKeys, Role, RunId, Token};
 use redis::aio::MultiplexedConnection;

@@ -36,10 +36,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::election::{LeaseAnswer, LeaseOrder};
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_node::effect::Projection;
 use mtxfleet_node::event::Admission;
 use mtxfleet_node::inventory::CameraFields;
-use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
+use mtxfleet_node::sizing::fenced::FencedWrites;
 use mtxfleet_redis::{ConnectError, OpenError, Redis};
 use mtxfleet_wire::{ClusterName, DrainId, FleetEvent, NodeId, RegistryKeys, Role, Token, WorkerReport};
 use redis::FromRedisValue;

@@ -3,7 +3,8 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
+use mtxfleet_leader::term_check::FencedAnswer;
+use mtxfleet_node::sizing::fenced::FencedWrites;
 use mtxfleet_wire::{CHECKPOINT_KEPT, NodeId, RegistryKeys, SCHEMA};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script, ScriptInvocation};

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_node::effect::Projection;
 use mtxfleet_node::event::Admission;
-use mtxfleet_node::sizing::fenced::{FencedAnswer, FencedWrites};
+use mtxfleet_node::sizing::fenced::FencedWrites;
 use mtxfleet_wire::{DrainRefusal, NodeId, NodeRecord, NodeState, SCHEMA};
 use redis::aio::MultiplexedConnection;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::cloud::CloudError;
 use mtxfleet_leader::election::LeaseAnswer;
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_wire::{FleetEvent, NodeId};
 
 use super::{Edges, EventLoop, lines};
@@ -12,7 +13,6 @@ use crate::edge::checks;
 use crate::edge::registry::AdmitRequest;
 use crate::node::effect::Effect;
 use crate::node::event::Event;
-use crate::node::sizing::fenced::FencedAnswer;
 
 impl EventLoop {
     /// In order, since what must be on disk first stands first. Gossip of the drain does not wait for that: hundreds of workers report

@@ -5,20 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Metric, Snapshot};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    Nothing,
-    /// `cancel` drains end and their nodes serve again; `launch` nodes are new.
-    Grow {
-        cancel: u32,
-        launch: u32,
-    },
-    Shrink {
-        drain: u32,
-    },
-}
+use super::{Metric, Outcome, Snapshot};
 
 /// Which part of the policy had the last word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -241,12 +241,16 @@ impl World {
         Group { role: Role::Distribution, desired: self.desired, min: 2, max: MAX, instances, keeps: None }
     }
 
-    fn registry(&mut self, token: Token) -> TermAnswer {
+    fn registry(&mut self, token: Token) -> FencedAnswer {
         if self.mood.registry_away {
-            return TermAnswer::Unreachable("away".into());
+            return FencedAnswer::Unreachable("away".into());
         }
         self.log.push("term");
-        if token.epoch < self.highest_term { TermAnswer::Over } else { TermAnswer::Latest }
+        if token.epoch < self.highest_term {
+            FencedAnswer::Superseded { epoch: self.highest_term }
+        } else {
+            FencedAnswer::Written
+        }
     }
 
     fn notes(&self) -> String {
@@ -643,7 +647,7 @@ fn for_an_instance_that_the_cloud_keeps_none_is_launched_beside_the_one_that_cam
     let calls = &mut world.calls_under_way;
     let first = world.growing.pass_time(now, mandate, calls);
     let [Ask::CheckTerm { number, .. }] = first[..] else { panic!("{first:?}") };
-    world.growing.term_checked(now, number, TermAnswer::Latest);
+    world.growing.term_checked(now, number, FencedAnswer::Written);
     let second = world.growing.pass_time(now, mandate, calls);
     let [Ask::Cloud(end)] = &second[..] else { panic!("{second:?}") };
     let (_, call) = calls.answered(end.number).expect("waited for");

@@ -17,11 +17,11 @@ use mtxfleet_leader::ending::{Ending, WhenDrained};
 use mtxfleet_leader::engine::{Decision, NodeView};
 use mtxfleet_leader::growing::{Ask, Goal, Growing, Mandate, Seat};
 use mtxfleet_leader::health::replacement::ReplaceSettings;
-use mtxfleet_leader::term_check::TermAnswer;
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_leader::{Member, Note, Orchestrator, Steered};
 use mtxfleet_wire::{InstanceId, Mono, NodeFacts, NodeState, Role, Terms};
 
-use super::fenced::{FencedAnswer, FencedWrites};
+use super::fenced::FencedWrites;
 use super::leaderless::LeaderlessRole;
 use super::replacing::Replacing;
 use super::silent::SilentAgents;
@@ -176,11 +176,6 @@ impl Cloud {
     }
 
     pub fn term_checked(&mut self, now: Mono, number: u64, answer: FencedAnswer) {
-        let answer = match answer {
-            FencedAnswer::Written => TermAnswer::Latest,
-            FencedAnswer::Superseded { .. } => TermAnswer::Over,
-            FencedAnswer::Unreachable(why) => TermAnswer::Unreachable(why),
-        };
         // One of them has asked.
         self.leaderless.term_checked(now, number, &answer);
         self.growing.term_checked(now, number, answer);

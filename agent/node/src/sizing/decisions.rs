@@ -8,7 +8,7 @@ use std::mem::Discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_leader::engine::{Decision, MetricRule, Outcome, Reason, Rule};
+use mtxfleet_leader::engine::{Decision, MetricRule, Reason, Rule};
 use mtxfleet_leader::{Note, Steered};
 use mtxfleet_wire::{
     DecisionEffect, DecisionView, DecisionsReport, InputsView, MetricView, Mono, NodeId, OutcomeView, PlannedDrain,
@@ -70,7 +70,7 @@ struct Entry {
 struct Kind {
     epoch: Option<u64>,
     effect: DecisionEffect,
-    outcome: Outcome,
+    outcome: OutcomeView,
     rule: Rule,
     reasons: Vec<Discriminant<Reason>>,
     notes: Vec<(Discriminant<Note>, String)>,
@@ -82,7 +82,7 @@ impl DecisionLog {
     /// Gives the entry back that it began, when it is not as the one before.
     pub fn take(&mut self, made: &Made<'_>, steered: &Steered) -> Option<&DecisionView> {
         let decision = &steered.decision;
-        let outcome = outcome_view(decision.outcome);
+        let outcome = decision.outcome;
         *self.totals.entry((decision.rule.to_string(), outcome.name())).or_default() += 1;
         let seen = &decision.inputs;
         let kind = Kind {
@@ -179,14 +179,6 @@ pub fn log(decision: &DecisionView) {
     let victims = decision.victims.iter().map(|victim| format!("{} goes, since {}", victim.node, victim.why));
     let why: Vec<String> = decision.reasons.iter().cloned().chain(victims).collect();
     tracing::info!(%role, number, rule, wanted, effect = ?decision.effect, "decided {what}{only}: {}", why.join("; "));
-}
-
-const fn outcome_view(outcome: Outcome) -> OutcomeView {
-    match outcome {
-        Outcome::Nothing => OutcomeView::Nothing,
-        Outcome::Grow { cancel, launch } => OutcomeView::Grow { cancel, launch },
-        Outcome::Shrink { drain } => OutcomeView::Shrink { drain },
-    }
 }
 
 fn inputs_view(decision: &Decision, metrics: &[MetricRule]) -> InputsView {

@@ -11,14 +11,3 @@ pub struct FencedWrites {
     /// As JSON, for the log of decisions. `None`: it is only asked whether the term is the latest.
     pub decision: Option<String>,
 }
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FencedAnswer {
-    Written,
-    /// Nothing was written: the latest term has this number, and is not the writer's. (0: Redis has lost it.)
-    Superseded {
-        epoch: u64,
-    },
-    /// No answer in time; whether it was written is not known.
-    Unreachable(String),
-}

@@ -12,7 +12,7 @@ use mtxfleet_leader::calls::{Asker, Calls};
 use mtxfleet_leader::cloud::{CALL_WITHIN, CloudAnswer, CloudCall, CloudError, Group};
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
 use mtxfleet_leader::health::replacement::{ReplaceSettings, Replacer};
-use mtxfleet_leader::term_check::{Clearance, TermAnswer, TermCheck};
+use mtxfleet_leader::term_check::{Clearance, FencedAnswer, TermCheck};
 use mtxfleet_leader::{Assessed, Fleet, Member, Note};
 use mtxfleet_wire::{Liveness, Mono, NodeState, Role, Terms, Token};
 
@@ -97,8 +97,8 @@ impl LeaderlessRole {
     }
 
     /// The answer to a question of its own; another changes nothing.
-    pub fn term_checked(&mut self, now: Mono, number: u64, answer: &TermAnswer) {
-        if self.term.answered(now, number, answer) && *answer == TermAnswer::Over {
+    pub fn term_checked(&mut self, now: Mono, number: u64, answer: &FencedAnswer) {
+        if self.term.answered(now, number, answer) && matches!(answer, FencedAnswer::Superseded { .. }) {
             self.lease = None;
         }
     }

@@ -2,10 +2,10 @@
 
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall, CloudError, Group, Instance, InstanceState};
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk};
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_wire::{DecisionsReport, InstanceId, LeaseHolder, RunId, Terms, TermsReport, Token};
 
 use super::super::sizing::cloud::CloudSettings;
-use super::super::sizing::fenced::FencedAnswer;
 use super::*;
 
 struct Played {

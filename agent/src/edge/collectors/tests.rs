@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mtxfleet_http::example::{full_snapshot, node};
 use mtxfleet_http::{EventFeed, HttpServer, HttpSettings, Keys, PlaybackSettings, Snapshot};
+use mtxfleet_leader::cloud::{CloudAnswer, CloudCall};
+use mtxfleet_leader::growing::LaunchTimes;
 use mtxfleet_platform::tls::install_crypto;
 use mtxfleet_settings::Secret;
 use mtxfleet_settings::section::{self, Section};
@@ -14,11 +17,22 @@ use tokio::sync::{mpsc, watch};
 use super::*;
 use crate::edge::access::{self, Doorman};
 use crate::edge::agent_login::AgentLogin;
+use crate::edge::cloud::CloudStats;
 use crate::edge::mediamtx::Credentials;
 use crate::edge::names::Names;
 use crate::edge::webhook::{WebhookSettings, Webhooks};
 
 mod alerts;
+
+fn cloud_with_every_metric() -> Arc<CloudStats> {
+    let stats = CloudStats::default();
+    let group = serde_json::from_str(r#"{"role": "ingestion", "desired": 1, "min": 1, "max": 1, "instances": []}"#);
+    stats.called(&CloudCall::Describe, &Ok(CloudAnswer::Group(group.expect("a group"))));
+    let instance = mtxfleet_wire::InstanceId::new("i-1").expect("valid");
+    let second = Some(Duration::from_secs(1));
+    stats.launched(&[LaunchTimes { instance, joined: second, serving: second, first_reader: None }]);
+    Arc::new(stats)
+}
 
 /// `/metrics` with all that a node has but gossip, resolver and agent-check.
 async fn every_metric() -> String {
@@ -57,7 +71,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
     let refused = reqwest::Client::new().delete(format!("http://{}/v1/drain", server.address())).send().await;
     assert_eq!(refused.expect("answered").status(), 401, "no token");
     metrics.register_collector(Arc::new(crate::edge::registry::RegistryStats::default()).collector());
-    metrics.register_collector(crate::edge::cloud::CloudStats::full().collector());
+    metrics.register_collector(cloud_with_every_metric().collector());
     let hook = WebhookSettings {
         url: "http://127.0.0.1:9/".parse().expect("a URL"),
         secret: Secret::new(format!("whsec_{}", "A".repeat(32))),

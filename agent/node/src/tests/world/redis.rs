@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_leader::election::{LeaseAnswer, LeaseAsk, LeaseOrder};
+use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_wire::{DrainId, DrainRefusal, LeaseHolder, NodeId, NodeState, Role, Token};
 
 use super::{Millis, World, millis};
 use crate::effect::Projection;
 use crate::event::{Admission, Event};
-use crate::sizing::fenced::{FencedAnswer, FencedWrites};
+use crate::sizing::fenced::FencedWrites;
 
 /// Until a question is given up.
 const TIMEOUT: Millis = 1_000;
