@@ -269,8 +269,8 @@ impl Fleet {
     pub fn pass_time(&mut self, now: Mono) -> Vec<Change> {
         self.forgive_what_was_missed(now);
         let nobody_to_ask = self.others.len() < 2;
-        let live = self.others.values().filter(|member| member.liveness == Liveness::Alive);
-        let suspected_by_others: BTreeSet<NodeId> = live
+        let suspected_by_others: BTreeSet<NodeId> = self
+            .others_alive()
             .filter(|member| now.since(member.sampled_at) < CONFIRMS_FOR)
             .filter_map(|member| member.peer.load.as_ref())
             .flat_map(|load| load.suspects.iter().cloned())
@@ -329,6 +329,26 @@ impl Fleet {
         before.map(|(_, member)| member).chain([&self.me]).chain(after.map(|(_, member)| member))
     }
 
+    /// Those of [`Fleet::others`] that are heard.
+    pub fn others_alive(&self) -> impl Iterator<Item = &Member> {
+        self.others().filter(|member| member.liveness == Liveness::Alive)
+    }
+
+    /// Those of [`Fleet::everyone`] that are heard, as this node always is.
+    pub fn everyone_alive(&self) -> impl Iterator<Item = &Member> {
+        self.everyone().filter(|member| member.liveness == Liveness::Alive)
+    }
+
+    /// Those of [`Fleet::everyone`] that have this role, alive or not.
+    pub fn everyone_of(&self, role: Role) -> impl Iterator<Item = &Member> {
+        self.everyone().filter(move |member| member.is_of(role))
+    }
+
+    #[must_use]
+    pub fn hears_somebody(&self) -> bool {
+        self.others_alive().next().is_some()
+    }
+
     #[must_use]
     pub const fn me(&self) -> &Member {
         &self.me
@@ -348,7 +368,7 @@ impl Fleet {
     /// The first node in the order that lives speaks for the dead: whether that is this one.
     #[must_use]
     pub fn speaks_for_the_dead(&self) -> bool {
-        !self.others().any(|m| m.liveness == Liveness::Alive && m.peer.node < self.me.peer.node)
+        !self.others_alive().any(|m| m.peer.node < self.me.peer.node)
     }
 
     /// Where each stream is to be had, never here: one claim each, the best.

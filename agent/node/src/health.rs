@@ -164,7 +164,7 @@ impl Health {
         if self.availability.look(now.mono, now.wall, seen) {
             out.push(Effect::KeepAvailability);
         }
-        let alive = view.fleet.everyone().filter(|member| member.liveness == Liveness::Alive);
+        let alive = view.fleet.everyone_alive();
         let owned = alive.flat_map(|member| member.peer.streams.iter()).filter(|stream| stream.owned && stream.flowing);
         self.availability.note_sources(owned.map(|stream| (&stream.name, stream.pushed)));
     }

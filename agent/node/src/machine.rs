@@ -77,12 +77,11 @@ impl OwnMachine {
 
     /// After the drain's step: its end is heard at once. `serves`: readers could come.
     pub fn turn(&mut self, view: View<'_>, serves: bool, out: &mut Outbox) {
-        let hears_somebody = || view.fleet.others().any(|member| member.liveness == Liveness::Alive);
         // The first node of a fleet has nobody to hear.
         let is_first = self.has_others == Some(false) || !view.settings.has_registry;
         let standing = Standing {
             state: view.state,
-            is_ready: serves && (is_first || hears_somebody()),
+            is_ready: serves && (is_first || view.fleet.hears_somebody()),
             boot_deadline: view.settings.replace.boot_deadline,
         };
         out.extend(self.lifecycle.pass_time(view.now.mono, standing).map(Effect::AnswerHook));
@@ -93,8 +92,7 @@ impl Node {
     /// The others' machines, of those that are heard.
     #[must_use]
     pub fn live_instances(&self) -> BTreeSet<InstanceId> {
-        let live = self.fleet.others().filter(|member| member.liveness == Liveness::Alive);
-        live.filter_map(|member| member.peer.facts.as_ref()?.instance.clone()).collect()
+        self.fleet.others_alive().filter_map(|member| member.peer.facts.as_ref()?.instance.clone()).collect()
     }
 
     /// Machines that other orchestrators had ended, also dead ones, but for those whose agents may live.

@@ -82,8 +82,8 @@ struct Said {
 fn cameras_may_come(view: View<'_>) -> bool {
     let hands_over =
         |member: &Member| member.peer.drain.as_ref().is_some_and(|drain| drain.phase <= Phase::WorkerMigration);
-    let drains = |member: &Member| member.liveness == Liveness::Alive && hands_over(member);
-    view.role() == Role::Ingestion && view.fleet.others().any(|member| member.is_of(Role::Ingestion) && drains(member))
+    view.role() == Role::Ingestion
+        && view.fleet.others_alive().any(|member| member.is_of(Role::Ingestion) && hands_over(member))
 }
 
 /// Parts of the node that the world hears of, and by which the verdict judges.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use mtxfleet_drain::{ObservedCamera, Pull};
 use mtxfleet_leader::Fleet;
-use mtxfleet_wire::{Bitrate, CameraSource, Liveness, Mono, Role, ServerHealth, StreamName, StreamReport};
+use mtxfleet_wire::{Bitrate, CameraSource, Mono, Role, ServerHealth, StreamName, StreamReport};
 
 use super::NodeSettings;
 use super::memory::since_when;
@@ -132,8 +132,8 @@ impl Server {
         let played_to = self.readers.viewers.iter().map(|viewer| &viewer.session);
         let played_to = played_to.filter(|session| self.traffic.counts(session, at));
         let sessions = played_to.map(|session| (self.readers.players.get(session).copied(), self.sessions[session]));
-        let others = fleet.others().filter(|member| member.liveness == Liveness::Alive);
-        let elsewhere = others.flat_map(|member| &member.peer.load).flat_map(|load| load.arrived.iter().copied());
+        let elsewhere =
+            fleet.others_alive().flat_map(|member| &member.peer.load).flat_map(|load| load.arrived.iter().copied());
         let ours = |stream: &&StreamReport| stream.owned && stream.ready;
         Carried {
             cameras: self.streams.iter().filter(ours).count() as u32,

@@ -274,7 +274,7 @@ impl Sizing {
         has_term: bool,
     ) -> Vec<NodeView> {
         let now = view.now.mono;
-        let of_role = || view.fleet.everyone().filter(|member| member.is_of(view.role()));
+        let of_role = || view.fleet.everyone_of(view.role());
         let is_split = looks_split(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
         let seen = of_role().map(|member| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mtxfleet_drain::Candidate;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Liveness, Mono, NodeState, Role};
+use mtxfleet_wire::{Mono, NodeState, Role};
 
 use super::server::Server;
 use super::{NodeSettings, Now};
@@ -43,8 +43,7 @@ impl View<'_> {
     /// missing.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        let others = || self.fleet.others();
-        others().all(|member| member.liveness != Liveness::Alive) && others().any(|member| !member.has_left())
+        !self.fleet.hears_somebody() && self.fleet.others().any(|member| !member.has_left())
     }
 
     /// Bytes free on the recordings' disk, when they are too few for anything new.

@@ -4,9 +4,7 @@
 //! Workers are told as in a drain, too: by Redis, and by every agent, which derives the orders from this node's gossip.
 
 use mtxfleet_drain::{Action, CameraMove, Candidate, IngestionSide, Observation};
-use mtxfleet_wire::{
-    Bitrate, DrainId, DrainNotice, EventKind, Liveness, MoveOrder, NodeState, Role, StreamName, WorkerReport,
-};
+use mtxfleet_wire::{Bitrate, DrainId, DrainNotice, EventKind, MoveOrder, NodeState, Role, StreamName, WorkerReport};
 
 use super::Cameras;
 use crate::View;
@@ -80,9 +78,9 @@ impl Cameras {
 
 /// The next owners, with this node's part of what they can carry: each node that hands cameras over takes as much.
 fn next_owners_in_part(view: View<'_>, side: &IngestionSide) -> Vec<Candidate> {
-    let alive = view.fleet.everyone().filter(|member| member.liveness == Liveness::Alive);
     // This one has not said it yet, where it has just begun.
-    let nodes = alive.filter(|member| member.peer.moves.is_some() || view.is_me(member)).count() as u64;
+    let nodes =
+        view.fleet.everyone_alive().filter(|member| member.peer.moves.is_some() || view.is_me(member)).count() as u64;
     let mut candidates = view.candidates(Role::Ingestion);
     candidates.retain(|candidate| side.owners.values().any(|owner| owner.node == candidate.node));
     for candidate in &mut candidates {

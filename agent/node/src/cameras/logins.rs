@@ -315,8 +315,7 @@ impl Cameras {
 
     /// Logins with which cameras deliver at other nodes.
     fn work_elsewhere<'a>(&self, view: View<'a>, inventory: &'a Inventory) -> BTreeSet<&'a String> {
-        let members = view.fleet.others().filter(|member| member.liveness == Liveness::Alive);
-        let members = members.filter(|member| self.has_our_inventory(member));
+        let members = view.fleet.others_alive().filter(|member| self.has_our_inventory(member));
         let streams = members.flat_map(|member| {
             let delivers = move |stream: &&StreamReport| {
                 stream.owned && stream.flowing && !has_old_login_there(member, &stream.name)
@@ -364,7 +363,7 @@ impl Cameras {
         due: Vec<StreamName>,
         elsewhere: &BTreeSet<&String>,
     ) {
-        let alive = view.fleet.others().filter(|member| member.liveness == Liveness::Alive);
+        let alive = view.fleet.others_alive();
         let refused =
             alive.filter_map(|member| member.peer.cameras.as_ref()).flat_map(|cameras| &cameras.refused_logins);
         let mut refused: BTreeSet<&String> = refused.filter(|login| !elsewhere.contains(login)).collect();

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Finding, Liveness, Mono, NodeState, Role, ServerHealth, StreamName};
+use mtxfleet_wire::{Finding, Mono, NodeState, Role, ServerHealth, StreamName};
 
 use crate::View;
 use crate::verdict::kinds::OTHER_KEY;
@@ -42,7 +42,7 @@ pub struct Probing {
 
 impl Probing {
     pub fn hear(&mut self, now: Mono, fleet: &Fleet) {
-        self.heard_anybody |= fleet.others().any(|member| member.liveness == Liveness::Alive);
+        self.heard_anybody |= fleet.hears_somebody();
         if hears_owner(fleet) {
             self.heard_owner = Some(now);
         }
@@ -105,7 +105,7 @@ impl Probing {
 }
 
 fn hears_owner(fleet: &Fleet) -> bool {
-    fleet.others().any(|member| member.liveness == Liveness::Alive && member.is_of(Role::Ingestion))
+    fleet.others_alive().any(|member| member.is_of(Role::Ingestion))
 }
 
 fn flowing_at_owners(fleet: &Fleet) -> Vec<StreamName> {

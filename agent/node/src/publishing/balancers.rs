@@ -212,7 +212,7 @@ fn is_unseen_as_most_are(view: View<'_>) -> bool {
         let server = member.peer.load.as_ref().map(|load| &load.server);
         member.liveness == Liveness::Alive && matches!(server, Some(ServerHealth::Odd(_)))
     };
-    let odd = view.fleet.everyone().filter(|member| member.is_of(view.role())).filter(is_odd).count();
+    let odd = view.fleet.everyone_of(view.role()).filter(is_odd).count();
     matches!(view.server.health, ServerHealth::Odd(_)) && view.fleet.others_serving(view.role()).count() <= odd
 }
 

@@ -88,12 +88,11 @@ impl Cloud {
     /// After a decision of `orchestrator`: so many nodes are to serve or to launch; `None` where nothing is to be done (a
     /// pause, a trial run).
     pub fn aim(&mut self, view: View<'_>, size: Option<u32>, decision: &Decision, orchestrator: &Orchestrator) {
-        let of_role = view.fleet.everyone().filter(|member| member.is_of(view.role()));
         let seat = |member: &Member| Seat::of(member, orchestrator.counts(&member.peer.node));
         let goal = size.map(|size| Goal {
             size,
             load_wants: decision.wanted,
-            seats: of_role.map(seat).collect(),
+            seats: view.fleet.everyone_of(view.role()).map(seat).collect(),
             agrees_in: decision.agrees_in,
             decided: view.now.mono,
             listing: self.growing.listing(),
@@ -203,6 +202,6 @@ fn mandate(now: Mono, duty: &Duty) -> Option<Mandate> {
 
 /// Of all nodes of this role that gossip knows, in whatever state.
 fn known_instances(view: View<'_>) -> BTreeSet<InstanceId> {
-    let of_role = view.fleet.everyone().filter(|member| member.is_of(view.role()));
+    let of_role = view.fleet.everyone_of(view.role());
     of_role.filter_map(|member| member.peer.facts.as_ref()?.instance.clone()).collect()
 }

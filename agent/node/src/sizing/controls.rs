@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::OwnReport;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{Control, ControlOrder, Liveness, Mono, NodeId, Renewal, RenewalOrder, RenewalStep, Role};
+use mtxfleet_wire::{Control, ControlOrder, Mono, NodeId, Renewal, RenewalOrder, RenewalStep, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::Now;
@@ -131,7 +131,7 @@ impl Controls {
         let version = known.map_or(0, |known| known.version).saturating_add(1);
         let (since, old_images) = match step {
             RenewalStep::Begin => {
-                let seen = fleet.everyone().filter(|member| member.is_of(role)).filter_map(Member::image);
+                let seen = fleet.everyone_of(role).filter_map(Member::image);
                 // Nobody sees what waits in a warm pool: what was old before is old.
                 let before = known.and_then(|known| known.old_images.as_ref()).into_iter().flatten().take(IMAGES_KEPT);
                 (version, image.map(|new| seen.chain(before).filter(|image| **image != new).cloned().collect()))
@@ -159,7 +159,7 @@ impl Controls {
         for control in fleet.others().flat_map(|member| member.peer.controls.iter()) {
             self.hear(control);
         }
-        if self.joined_after.is_none() && fleet.others().any(|member| member.liveness == Liveness::Alive) {
+        if self.joined_after.is_none() && fleet.hears_somebody() {
             let since = *self.hears_since.get_or_insert(now);
             if now.since(since) >= JOINED_WITHIN {
                 let last = self.last_renewal(own);

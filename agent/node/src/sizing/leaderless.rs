@@ -164,7 +164,7 @@ impl LeaderlessRole {
     fn has_nobody(&mut self, fleet: &Fleet) -> bool {
         let of_role = || fleet.others().filter(|member| member.is_of(self.role));
         // Who hears nobody has only the registry to ask.
-        let is_alone = fleet.others().all(|member| member.liveness != Liveness::Alive);
+        let is_alone = !fleet.hears_somebody();
         let is_gone = |member: &Member| member.liveness == Liveness::Dead || is_alone;
         let leads = |member: &Member| {
             let active = member.peer.load.as_ref().is_none_or(|load| load.state == NodeState::Active);

@@ -125,7 +125,7 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
 
 fn roles(view: View<'_>, of: Told<'_>, finds: &mut Finds) {
     for role in [Role::Ingestion, Role::Distribution] {
-        let members = || view.fleet.everyone().filter(move |member| member.is_of(role));
+        let members = || view.fleet.everyone_of(role);
         // Of a fleet that has no such nodes nobody expects them.
         if members().next().is_some() && !members().any(|member| member.serves(role)) {
             let is_drained = |member: &&Member| {
@@ -165,7 +165,7 @@ fn balancers(view: View<'_>, finds: &mut Finds) {
         load.balancers.filter(|_| member.liveness == Liveness::Alive)
     };
     for role in [Role::Ingestion, Role::Distribution] {
-        let members = || view.fleet.everyone().filter(move |member| member.is_of(role));
+        let members = || view.fleet.everyone_of(role);
         if members().any(|member| polled(member).is_some_and(|count| count > 0)) {
             for member in members().filter(|member| polled(member) == Some(0)) {
                 finds.add(&kinds::BALANCER_SILENT, &member.peer.node, format!("others of {role} are asked"));
@@ -177,7 +177,7 @@ fn balancers(view: View<'_>, finds: &mut Finds) {
 /// By how much each node's clock is ahead of this one's; the one in the middle is right, and of two the one behind.
 fn clocks(view: View<'_>, finds: &mut Finds) {
     let (now, me) = (view.now, &view.settings.id);
-    let alive = view.fleet.others().filter(|member| member.liveness == Liveness::Alive);
+    let alive = view.fleet.others_alive();
     let mut ahead: Vec<(i64, &str)> =
         alive.filter_map(|member| Some((member.clock_ahead(now.mono, now.wall)?, member.peer.node.as_str()))).collect();
     ahead.push((0, me.as_str()));
@@ -195,7 +195,7 @@ fn clocks(view: View<'_>, finds: &mut Finds) {
 }
 
 fn inventories(view: View<'_>, finds: &mut Finds) {
-    let alive = || view.fleet.everyone().filter(|member| member.liveness == Liveness::Alive);
+    let alive = || view.fleet.everyone_alive();
     let inventory = |member: &Member| member.peer.cameras.as_ref()?.inventory.clone();
     // One inventory has a hash by each key.
     let keys = if view.settings.expected.two_keys { 2 } else { 1 };
