@@ -263,6 +263,7 @@ fn needs(said: &Value) -> &'static str {
     match said["security"].as_array().map_or(&[][..], |all| all) {
         [] => "",
         [one] if one.get("operator").is_some() => "`token`",
+        [one] if one.get("agent").is_some() => "the agents' token, made of `cluster.key`",
         [_] => "`worker_token`",
         _ => "`worker_token`, or a user's login",
     }
@@ -272,4 +273,18 @@ fn needs(said: &Value) -> &'static str {
 fn anchor(heading: &str) -> String {
     let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_address_is_shown_with_the_login_that_it_asks_for() {
+        let page = super::page(&crate::document());
+        for (address, needs) in
+            [("POST /v1/drain", "`token`"), ("POST /v1/settings/versions", "the agents' token, made of `cluster.key`")]
+        {
+            let row = page.lines().find(|line| line.starts_with('|') && line.contains(&format!("`{address}`")));
+            assert!(row.is_some_and(|row| row.ends_with(&format!("| {needs} |"))), "{row:?}");
+        }
+    }
 }
