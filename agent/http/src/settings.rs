@@ -61,7 +61,11 @@ pub fn http(section: &Section<'_>, node: Option<&str>) -> Option<HttpSection> {
     };
     // Without a good [node] the file is refused; where its agent listens is asked all the same.
     let host = node.map_or_else(|| listen.to_string(), |node| host_port(node, listen.port()));
-    let advertise = advertise.or_else(|| Url::parse(&format!("http://{host}")).ok())?;
+    let advertise = advertise.or_else(|| {
+        let refuse =
+            |error| section.refuse("advertise", format!("{host} makes no URL: {error}; correct node.advertise"));
+        Url::parse(&format!("http://{host}")).map_err(refuse).ok()
+    })?;
     section.is_good().then_some(HttpSection { listen, tls, advertise, tokens, worker_tokens })
 }
 

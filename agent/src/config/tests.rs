@@ -24,6 +24,12 @@ fn errors_with(lines: &str) -> Vec<String> {
 }
 
 #[test]
+fn an_address_with_a_slip_that_passes_as_a_name_is_told() {
+    let told = errors(&least().replace("10.0.0.7", "10.0.0.256")).concat();
+    assert!(told.contains("10.0.0.256:8780 makes no URL") && told.contains("correct node.advertise"), "{told}");
+}
+
+#[test]
 fn the_least_file_has_every_default() {
     let config = Config::parse(&least(), "agent.toml").unwrap();
     assert_eq!(config.node.role, Role::Distribution);
