@@ -121,7 +121,12 @@ pub fn cloud(section: &Section<'_>, machine: Option<&Machine>) -> Option<Cloud> 
     if !section.are_good(&["driver"]) {
         return None;
     }
-    for ((name, its_driver), keys) in drivers.into_iter().zip([&["url"][..], &COMMANDS, &["aws"]]) {
+    for (name, its_driver) in drivers {
+        let keys: &[&str] = match its_driver {
+            Driver::Local => &["url"],
+            Driver::Exec => &COMMANDS,
+            Driver::Aws => &["aws"],
+        };
         for key in keys.iter().filter(|key| section.has(key) && driver != Some(its_driver)) {
             section.refuse(key, format!("does nothing without driver = {name:?}; write that, or take it away"));
         }
