@@ -135,10 +135,9 @@ pub enum NoList {
 /// # Errors
 /// [`NoList`], also where no agent is configured.
 pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
-    let trust = config.trust.clone();
     let settings = CheckedConfig::try_from(config).map_err(NoList::Config)?;
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let http = http_client(&trust).map_err(|error| NoList::Away(with_causes(&error)))?;
+    let http = http_client(&settings.given.trust).map_err(|error| NoList::Away(with_causes(&error)))?;
     let names = listed(&settings, &http).await.map_err(NoList::Away)?;
     Ok(names.iter().map(ToString::to_string).collect())
 }

@@ -207,6 +207,8 @@ impl std::fmt::Debug for StreamConfig {
 /// A [`StreamConfig`] that was checked.
 #[derive(Clone)]
 pub(crate) struct CheckedConfig {
+    /// For all that needs no other form than it was given in. What has a field here is read from that.
+    pub given: StreamConfig,
     pub stream: StreamName,
     pub worker: WorkerId,
     /// Without path, user or password.
@@ -219,43 +221,27 @@ pub(crate) struct CheckedConfig {
     pub speaks_by: u64,
     /// As at the start; see [`Self::token`].
     pub worker_token: Option<String>,
-    pub worker_token_file: Option<PathBuf>,
-    pub via: Via,
     /// As at the start; see [`Self::login`].
     pub credentials: Option<Credentials>,
-    pub password_file: Option<PathBuf>,
     /// `None` for RTSP without it.
     pub tls: Option<Tls>,
-    pub buffer: usize,
-    pub latest: Option<Duration>,
-    pub rtp_packets: bool,
-    pub follow: Option<Follow>,
-    pub entrance: Option<Arc<dyn Entrance>>,
     /// An agent has asked for the login.
     pub shows_login: Arc<std::sync::atomic::AtomicBool>,
-    /// A second leg at another node.
-    pub redundant: bool,
     /// Frames can be had from recordings.
     pub recordings: bool,
-    pub recording_timeout: Duration,
-    pub open_timeout: Duration,
-    pub leg_timeout: Duration,
-    pub cover_timeout: Duration,
-    pub silence_timeout: Duration,
-    pub give_up_after: Option<Duration>,
 }
 
 impl CheckedConfig {
     /// For a new connection. A file that cannot be read just now is read the next time.
     pub fn login(&self) -> Option<Credentials> {
-        let renewed = self.password_file.as_deref().and_then(|file| secret_in(file).ok());
+        let renewed = self.given.password_file.as_deref().and_then(|file| secret_in(file).ok());
         let login = self.credentials.clone()?;
         Some(Credentials { password: renewed.unwrap_or(login.password), ..login })
     }
 
     /// For a request to an agent; the same.
     pub fn token(&self) -> Option<String> {
-        let renewed = self.worker_token_file.as_deref().and_then(|file| secret_in(file).ok());
+        let renewed = self.given.worker_token_file.as_deref().and_then(|file| secret_in(file).ok());
         renewed.or_else(|| self.worker_token.clone())
     }
 }
@@ -266,9 +252,9 @@ impl TryFrom<StreamConfig> for CheckedConfig {
 
     fn try_from(raw: StreamConfig) -> Result<Self, String> {
         let mut faults = Vec::new();
-        let stream = note(&mut faults, StreamName::new(raw.stream).map_err(|e| e.to_string()));
-        let worker = note(&mut faults, WorkerId::new(raw.worker).map_err(|e| e.to_string()));
-        let cluster = note(&mut faults, ClusterName::new(raw.cluster).map_err(|e| e.to_string()));
+        let stream = note(&mut faults, StreamName::new(raw.stream.clone()).map_err(|e| e.to_string()));
+        let worker = note(&mut faults, WorkerId::new(raw.worker.clone()).map_err(|e| e.to_string()));
+        let cluster = note(&mut faults, ClusterName::new(raw.cluster.clone()).map_err(|e| e.to_string()));
         let base = note(&mut faults, base_url(&raw.url));
         let is_rtsps = base.as_ref().is_some_and(|(url, _)| url.scheme() == "rtsps");
         let is_for_agents =
@@ -280,7 +266,6 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         if raw.trust != Trust::Machine && base.is_some() && !is_rtsps && !is_for_agents {
             faults.push("trust: only rtsps:// has servers to be trusted".to_owned());
         }
-        let wants_redis = raw.redis.is_some();
         let led_by = fnv1a(format!("{cluster:?} {:?} {:?}", raw.redis, raw.redis_authority).as_bytes());
         let token = (&raw.worker_token, &raw.worker_token_file);
         let speaks_by = fnv1a(format!("{led_by} {:?} {token:?}", raw.agents).as_bytes());
@@ -289,12 +274,12 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             note(&mut faults, secret_in(file).map_err(|fault| format!("{name}: {}: {fault}", file.display())))
         };
         let password = secret("password_file", raw.password_file.as_deref());
-        let worker_token = secret("worker_token_file", raw.worker_token_file.as_deref()).or(raw.worker_token);
-        if raw.redis_authority.is_some() && !wants_redis {
+        let worker_token = secret("worker_token_file", raw.worker_token_file.as_deref()).or(raw.worker_token.clone());
+        if raw.redis_authority.is_some() && raw.redis.is_none() {
             faults.push("redis_authority: without redis it does nothing; give that, or take it away".to_owned());
         }
-        let redis = raw.redis.and_then(|url| {
-            let opened = Redis::open(&url, raw.redis_authority.as_deref()).map_err(|fault| match fault {
+        let redis = raw.redis.as_deref().and_then(|url| {
+            let opened = Redis::open(url, raw.redis_authority.as_deref()).map_err(|fault| match fault {
                 OpenError::Url(_) => format!("redis: it {fault}"),
                 _ => format!("redis_authority: {fault}"),
             });
@@ -331,7 +316,7 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             if rules.every_frames == 0 || rules.every.is_zero() {
                 faults.push("checkpoints: every_frames and every are over 0".to_owned());
             }
-            if rules.journal.is_none() && !wants_redis {
+            if rules.journal.is_none() && raw.redis.is_none() {
                 faults.push("checkpoints: they need redis, or a folder for the journal, to be kept in".to_owned());
             }
         }
@@ -340,7 +325,7 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         else {
             return Err(faults.join("\n"));
         };
-        let mut credentials = match (raw.credentials, in_url) {
+        let mut credentials = match (raw.credentials.clone(), in_url) {
             (Some(given), Some(in_url)) if given.user.is_empty() => Some(Credentials { user: in_url.user, ..given }),
             (given, in_url) => given.or(in_url),
         };
@@ -355,28 +340,14 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             redis: redis.map(|redis| SharedRedis::new(led_by, redis, keys.workers())),
             keys,
             cluster,
-            redundant: raw.redundancy == 2,
-            follow: raw.follow,
-            entrance: raw.entrance,
             shows_login: Arc::default(),
             recordings: raw.recordings && !agents.is_empty() && raw.latest.is_none(),
-            recording_timeout: raw.recording_timeout,
             agents,
             speaks_by,
             worker_token,
-            worker_token_file: raw.worker_token_file,
-            via: raw.via,
             credentials,
-            password_file: raw.password_file,
             tls: tls.filter(|_| is_rtsps),
-            buffer: raw.buffer,
-            latest: raw.latest,
-            rtp_packets: raw.rtp_packets,
-            open_timeout: raw.open_timeout,
-            leg_timeout: raw.leg_timeout,
-            cover_timeout: raw.cover_timeout,
-            silence_timeout: raw.silence_timeout,
-            give_up_after: raw.give_up_after,
+            given: raw,
         })
     }
 }

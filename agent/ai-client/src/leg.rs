@@ -145,7 +145,7 @@ impl Leg {
         id: &LegId,
         wanted: &[Track],
     ) -> Result<(Self, Vec<Track>), LegError> {
-        let pass = match &settings.entrance {
+        let pass = match &settings.given.entrance {
             Some(entrance) => Some(pass(&**entrance, target).await?),
             None => None,
         };
@@ -154,7 +154,7 @@ impl Leg {
             error = unreachable(settings, target, pass.as_ref()) => Err(error),
         };
         if let (Some(entrance), Some(pass), Err(LegError::WantsCredentials | LegError::WrongCredentials)) =
-            (&settings.entrance, &pass, &opened)
+            (&settings.given.entrance, &pass, &opened)
         {
             entrance.refused(pass);
         }
@@ -187,7 +187,7 @@ impl Leg {
             // The load balancer then does not lead by the stream alone, but by all of the URL.
             url.set_query(url.query().map(|query| format!("{query}&apart")).as_deref());
         }
-        if let Some(follow) = &settings.follow {
+        if let Some(follow) = &settings.given.follow {
             url.set_query(Some(&follow.query(id)));
         }
         if let Some(Pass { query, .. }) = pass.filter(|pass| !pass.query.is_empty()) {

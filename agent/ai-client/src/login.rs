@@ -20,7 +20,7 @@ pub(crate) async fn send(settings: &CheckedConfig, request: RequestBuilder) -> r
         }
         settings.shows_login.store(true, Relaxed);
     }
-    let (request, login) = match settings.entrance.as_ref().and_then(|entrance| entrance.viewer()) {
+    let (request, login) = match settings.given.entrance.as_ref().and_then(|entrance| entrance.viewer()) {
         Some((pass, from)) => {
             (request.header(QUERY_HEADER, pass.query).header("x-forwarded-for", from.to_string()), pass.login)
         }

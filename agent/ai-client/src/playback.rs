@@ -99,7 +99,8 @@ impl Reading {
         let (to_session, events) = mpsc::channel(QUEUE);
         let agents = Agents::new(settings, http, first.tail.last().map_or(Duration::ZERO, |last| last.wall));
         let began = Instant::now();
-        let log = Log::new(agents.count(), wanted.clock_rate, settings.recording_timeout / 2, first, Duration::ZERO);
+        let log =
+            Log::new(agents.count(), wanted.clock_rate, settings.given.recording_timeout / 2, first, Duration::ZERO);
         let stream = settings.stream.to_string();
         let reader = Reader {
             stream,

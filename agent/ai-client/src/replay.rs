@@ -163,7 +163,8 @@ impl Replay {
         let in_vain = self.in_vain.is_some_and(|at| now.saturating_sub(at) < REMEMBERED);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
         // MediaMTX writes a frame two pictures later, and some cameras send three a minute.
-        let longest_silence = || self.settings.recording_timeout.max((assembly.interval() * 5).min(LONGEST_SILENCE));
+        let longest_silence =
+            || self.settings.given.recording_timeout.max((assembly.interval() * 5).min(LONGEST_SILENCE));
         if silent && !in_vain && self.silence < longest_silence() {
             self.silence += passed;
             self.progress += passed;
@@ -186,7 +187,7 @@ impl Replay {
             self.note_trouble("it comes more slowly than the camera goes on".to_owned());
             return self.give_up(assembly);
         }
-        let patience = self.settings.recording_timeout.min(if in_vain { BRIEFLY } else { Duration::MAX });
+        let patience = self.settings.given.recording_timeout.min(if in_vain { BRIEFLY } else { Duration::MAX });
         if waits && now.saturating_sub(self.progress) >= patience.saturating_sub(HANDED_OVER_WITHIN) {
             self.give_up(assembly);
         }
@@ -213,7 +214,7 @@ impl Replay {
         if frames > self.frames {
             (self.frames, self.busy_since) = (frames, None);
             // It may have fallen far behind the camera since it was read to its end.
-            let is_behind = assembly.backlog() > self.settings.recording_timeout;
+            let is_behind = assembly.backlog() > self.settings.given.recording_timeout;
             if is_behind {
                 assembly.promise_recording();
             }

@@ -14,7 +14,7 @@ use tokio::time::Sleep;
 
 use crate::assembly::Assembly;
 use crate::checkpoint::CheckpointError;
-use crate::config::CheckedConfig;
+use crate::config::{CheckedConfig, StreamConfig};
 use crate::following::Follow;
 use crate::frame::{Item, Track};
 use crate::lag::{self, Lag};
@@ -131,17 +131,17 @@ impl Session {
         outlets: Outlets,
         resuming: Option<Resuming>,
     ) -> Self {
-        let limits =
-            Limits { via: settings.via, leg_timeout: settings.leg_timeout, cover_timeout: settings.cover_timeout };
+        let StreamConfig { via, leg_timeout, cover_timeout, .. } = settings.given;
+        let limits = Limits { via, leg_timeout, cover_timeout };
         let Outlets { to_app, reports, status, lag, ready, without_packets } = outlets;
-        let leg_changes = match settings.follow.as_ref().and_then(Follow::target) {
+        let leg_changes = match settings.given.follow.as_ref().and_then(Follow::target) {
             Some(target) => LegChanges::following(limits, fresh_leg_id, target),
             None => LegChanges::new(limits, fresh_leg_id),
         };
         Self {
             started: Instant::now(),
             leg_changes,
-            spread: settings.redundant.then(|| Spread::start(&settings, http.clone())),
+            spread: (settings.given.redundancy == 2).then(|| Spread::start(&settings, http.clone())),
             assembly: None,
             legs: Vec::new(),
             opening: JoinSet::new(),
@@ -154,7 +154,7 @@ impl Session {
             ticked: Duration::ZERO,
             away_since: Some(Duration::ZERO),
             outage: Outage::default(),
-            longest_pause: settings.silence_timeout,
+            longest_pause: settings.given.silence_timeout,
             unread: lag::Waiting::new(settings.stream.to_string(), lag),
             complained: false,
             refusals: 0,
@@ -196,7 +196,7 @@ impl Session {
                 }
                 Step::Owner => {
                     let now = self.now();
-                    if let Some(target) = self.settings.follow.as_ref().and_then(Follow::target) {
+                    if let Some(target) = self.settings.given.follow.as_ref().and_then(Follow::target) {
                         tracing::info!(stream = %self.settings.stream, %target, "the stream is there now");
                         self.leg_changes.follow(now, target);
                     }
@@ -232,7 +232,7 @@ impl Session {
             _ = &mut *stop => Step::Stop,
             error = superseded(&mut self.resuming) => Step::Superseded(error),
             places = Spread::next(&mut self.spread) => Step::Places(places),
-            () = Follow::changed(&mut self.settings.follow) => Step::Owner,
+            () = Follow::changed(&mut self.settings.given.follow) => Step::Owner,
             Some(event) = events.recv() => Step::Event(event),
             Some(done) = self.opening.join_next(), if !self.opening.is_empty() => match done {
                 Ok(opened) => Step::Opened(opened),
@@ -346,8 +346,9 @@ impl Session {
         let away = self.now().saturating_sub(self.away_since?);
         let why = || self.leg_changes.last_errors();
         // There is one once a server plays.
-        let patience = self.settings.open_timeout.saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
-        match (&self.ready, self.settings.give_up_after) {
+        let patience =
+            self.settings.given.open_timeout.saturating_mul(self.assembly.as_ref().map_or(1, |_| SLOW_CAMERA));
+        match (&self.ready, self.settings.given.give_up_after) {
             (Some(_), _) if away >= patience => Some(Error::NotOpened { after: away, why: why() }),
             (None, Some(limit)) if away >= limit => Some(Error::Gone { after: away, why: why() }),
             _ => None,

@@ -143,24 +143,23 @@ impl Stream {
     }
 
     async fn connect(config: StreamConfig, without_packets: bool) -> Result<Self, Error> {
-        let (rules, trust) = (config.checkpoints.clone(), config.trust.clone());
         let mut settings = CheckedConfig::try_from(config).map_err(Error::Config)?;
-        if let Some(follow) = &mut settings.follow {
+        if let Some(follow) = &mut settings.given.follow {
             let known = follow.owner.wait_for(Option::is_some);
-            if !matches!(tokio::time::timeout(settings.open_timeout, known).await, Ok(Ok(_))) {
+            if !matches!(tokio::time::timeout(settings.given.open_timeout, known).await, Ok(Ok(_))) {
                 let why = "nobody is known to own it".to_owned();
-                return Err(Error::NotOpened { after: settings.open_timeout, why });
+                return Err(Error::NotOpened { after: settings.given.open_timeout, why });
             }
         }
         // Another provider may have been installed by the application; either will do.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = http_client(&trust).map_err(Error::Http)?;
+        let http = http_client(&settings.given.trust).map_err(Error::Http)?;
         let names = (settings.worker.to_string(), settings.stream.to_string());
-        let opening = match rules {
+        let opening = match settings.given.checkpoints.clone() {
             Some(rules) => Some((rules.explicit, Store::open(&settings, rules).await?)),
             None => None,
         };
-        let (to_app, items) = mpsc::channel(settings.buffer);
+        let (to_app, items) = mpsc::channel(settings.given.buffer);
         let (to_uplink, reports) = mpsc::channel(QUEUE);
         let (to_session, events) = mpsc::channel(QUEUE);
         let (ready, opened) = oneshot::channel();
@@ -171,7 +170,6 @@ impl Stream {
         let figures = Figures { status: status.clone(), lag: lag.clone() };
         spawn(sharing::run(settings.clone(), http.clone(), figures, to_session));
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
-        let latest = settings.latest;
         let outlets =
             Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
         let (mut start, mut resuming, mut checkpoints, mut track) = (Start::Live, None, None, None);
@@ -197,7 +195,7 @@ impl Stream {
                 drop(tell.send(track.clone()));
             }
         }
-        let items = match latest {
+        let items = match settings.given.latest {
             Some(latest) => Items::Newest(Shelf::start(latest, &tracks, items, to_lag)),
             None => Items::Every(items),
         };

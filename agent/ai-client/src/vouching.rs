@@ -101,12 +101,12 @@ impl Vouching {
 /// What this worker is not told without `agents`.
 fn lack(settings: &CheckedConfig) -> Option<&'static str> {
     match &settings.redis {
-        _ if !settings.agents.is_empty() || settings.follow.is_some() => None,
+        _ if !settings.agents.is_empty() || settings.given.follow.is_some() => None,
         None => Some(
             "neither `agents` nor `redis` is given, so nobody tells this worker of drains: each waits for it until its deadline, and \
              then cuts it off",
         ),
-        Some(_) if settings.via == Via::StableUrl => None,
+        Some(_) if settings.given.via == Via::StableUrl => None,
         Some(_) => Some(
             "no `agents` are given, and nobody else vouches for the nodes that Redis names: when a node drains, this worker moves \
              through the stable URL, and loses frames when a pulled camera changes its node",

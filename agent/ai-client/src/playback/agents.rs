@@ -185,7 +185,7 @@ impl Agents {
         let agent = self.urls.get(agent).ok_or(ReadError::NoAgent)?.clone();
         let url = format!("{}/v1/{what}/{}", agent.as_str().trim_end_matches('/'), self.settings.stream);
         let asked = crate::login::send(&self.settings, self.http.get(url).query(query));
-        let within = ANSWER.min((self.settings.recording_timeout / 2).max(SHORTEST_ANSWER));
+        let within = ANSWER.min((self.settings.given.recording_timeout / 2).max(SHORTEST_ANSWER));
         let response = match tokio::time::timeout(within, asked).await {
             Ok(response) => response.map_err(|error| ReadError::Away(agent.clone(), error))?,
             Err(_) => return Err(ReadError::Slow(agent)),

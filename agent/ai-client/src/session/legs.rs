@@ -103,7 +103,7 @@ impl Session {
             // No leg has delivered yet, so this one's tracks are the stream's.
             self.assembly = None;
         }
-        let rtp_packets = self.settings.rtp_packets;
+        let rtp_packets = self.settings.given.rtp_packets;
         let recordings = self.settings.recordings;
         let ledger = self.resuming.as_ref().map(|resuming| Arc::clone(&resuming.ledger));
         let tail = self.resuming.as_ref().map(|resuming| resuming.tail.clone()).unwrap_or_default();
@@ -201,7 +201,7 @@ impl Session {
         let interval = self.assembly.as_ref().map_or(Duration::ZERO, Assembly::interval);
         let longest_pause = (interval * MISSING_PICTURES).min(LONGEST_SILENCE);
         self.leg_changes.set_longest_pause(longest_pause);
-        let limit = self.settings.silence_timeout.max(longest_pause);
+        let limit = self.settings.given.silence_timeout.max(longest_pause);
         // Before its second picture nobody knows how slow a camera is.
         self.longest_pause = if interval.is_zero() { limit } else { longest_pause };
         while let Some(index) = self.legs.iter().position(|leg| leg.flowing && now.saturating_sub(leg.heard) >= limit) {
