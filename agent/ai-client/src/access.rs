@@ -9,17 +9,9 @@ use tokio::sync::oneshot;
 use url::Url;
 
 use crate::Error;
+use crate::agent::{self, ANSWER, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
-use crate::notices::in_own_order;
-use crate::redundancy::get;
-use crate::stream::http_client;
-
-/// For each answer.
-const ANSWER: Duration = Duration::from_secs(2);
-
-/// Characters: a sentence or two.
-const LONGEST_REASON: usize = 300;
 
 /// Agents that are asked, and how long after one the next is.
 const NEXT_AFTER: Duration = Duration::from_millis(200);
@@ -60,7 +52,7 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
         return Ok(());
     }
     // The least that needs the token: what this one node has recorded just now.
-    let url = format!("{}/v1/recordings/{}?here=true&ago=0", agent.as_str().trim_end_matches('/'), settings.stream);
+    let url = agent::url(agent, &format!("recordings/{}?here=true&ago=0", settings.stream));
     let answer =
         crate::login::send(settings, http.get(url).timeout(ANSWER)).await.map_err(|error| with_causes(&error))?;
     match answer.status().as_u16() {
@@ -70,13 +62,6 @@ async fn agent(settings: &CheckedConfig, http: &reqwest::Client, agent: &Url) ->
         }
         _ => Ok(()),
     }
-}
-
-/// Why an agent has refused something: it answers with a problem (RFC 9457), and what lies between with anything.
-pub(crate) fn reason(answer: &str) -> String {
-    let problem: Option<serde_json::Value> = serde_json::from_str(answer).ok();
-    let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str().or(problem["error"].as_str()));
-    detail.unwrap_or(answer).trim().chars().take(LONGEST_REASON).collect()
 }
 
 /// Waits until a stream is open, or cannot be opened. When nobody publishes it, that is said soon, and not only at the end.
@@ -136,7 +121,6 @@ pub enum NoList {
 /// [`NoList`], also where no agent is configured.
 pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
     let settings = CheckedConfig::try_from(config).map_err(NoList::Config)?;
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let http = http_client(&settings.given.trust).map_err(|error| NoList::Away(with_causes(&error)))?;
     let names = listed(&settings, &http).await.map_err(NoList::Away)?;
     Ok(names.iter().map(ToString::to_string).collect())
@@ -144,8 +128,7 @@ pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
 
 /// From the first agent that answers.
 async fn listed(settings: &CheckedConfig, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
-    let agents = in_own_order(settings);
-    let asked = agents.iter().take(ASKED).zip(0..).map(|(agent, before)| {
+    let asked = settings.agents.iter().take(ASKED).zip(0..).map(|(agent, before)| {
         Box::pin(async move {
             // One may be switched off.
             tokio::time::sleep(NEXT_AFTER * before).await;

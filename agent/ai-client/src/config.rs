@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_redis::{OpenError, Redis};
-use mtxfleet_wire::{ClusterName, RegistryKeys, StreamName, WorkerId, fnv1a};
+use mtxfleet_wire::{ClusterName, RegistryKeys, StreamName, WorkerId, fnv1a, rendezvous_score};
 use url::Url;
 
 use crate::checkpoint::Checkpoints;
@@ -216,6 +216,7 @@ pub(crate) struct CheckedConfig {
     pub cluster: ClusterName,
     pub keys: RegistryKeys,
     pub redis: Option<SharedRedis>,
+    /// Highest rendezvous score first: each stream of each worker has an order of its own, and so they spread.
     pub agents: Vec<Url>,
     /// Alike for streams that speak with the same fleet through the same Redis and agents.
     pub speaks_by: u64,
@@ -285,7 +286,7 @@ impl TryFrom<StreamConfig> for CheckedConfig {
             });
             note(&mut faults, opened)
         });
-        let agents: Vec<Url> = raw.agents.iter().filter_map(|url| note(&mut faults, agent_url(url))).collect();
+        let mut agents: Vec<Url> = raw.agents.iter().filter_map(|url| note(&mut faults, agent_url(url))).collect();
         if raw.buffer == 0 || raw.buffer > LARGEST_BUFFER {
             faults.push(format!("buffer: 1 to {LARGEST_BUFFER} frames"));
         }
@@ -332,6 +333,8 @@ impl TryFrom<StreamConfig> for CheckedConfig {
         if let Some(password) = password {
             credentials.get_or_insert_default().password = password;
         }
+        let score = |agent: &Url| rendezvous_score(&format!("{worker}/{stream}"), agent.as_str(), 1.0);
+        agents.sort_by(|a, b| score(b).total_cmp(&score(a)));
         let keys = RegistryKeys::new(&cluster);
         Ok(Self {
             stream,
@@ -393,7 +396,20 @@ fn agent_url(text: &str) -> Result<Url, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use super::*;
+
+    #[test]
+    fn the_streams_of_one_worker_spread_over_the_agents() {
+        let first = |camera: u32| {
+            let agents = ["a", "b", "c", "d"].map(|host| format!("http://{host}:8780")).to_vec();
+            let config = StreamConfig::new(format!("cam{camera}"), "w", "rtsp://127.0.0.1", "lab");
+            let settings = CheckedConfig::try_from(StreamConfig { agents, ..config }).expect("valid");
+            settings.agents[0].clone()
+        };
+        assert_eq!((0..100).map(first).collect::<HashSet<Url>>().len(), 4);
+    }
 
     #[test]
     fn every_fault_is_told_at_once() {

@@ -28,7 +28,7 @@
 //! The module tree in reading order: [`config`] and [`frame`] are the outside; `session` is the one task that owns a
 //! stream; `leg_change` (pure) decides where it reads; `resume` (pure) joins recordings to it, which `playback` reads, in
 //! `fmp4`, and `replay` drives ([`segment`] is what agents know of their files); `following` reads from owners instead; `leg` is RTSP (through `tls` or a `tunnel` where it must be, and by an `entrance` where there is one), `running` the legs that play; `assembly` the stitch with `wall` and `pace`, and `budget` what it may hold; `items` is the way to the application, of the [`newest`] where it asks for those, and `lag` says when it is slow, `outage` when nothing comes; `notices` (with
-//! `sse`), which all streams of a process are `sharing`, and `uplink` speak with the fleet, through `shared_redis` or agents;
+//! `sse`), which all streams of a process are `sharing`, and `uplink` speak with the fleet, through `shared_redis` or an `agent`;
 //! `vouching` knows whom orders may name, and `access` tries whether all of that works.
 
 pub mod checkpoint;
@@ -47,6 +47,7 @@ pub mod newest;
 pub mod segment;
 
 mod access;
+mod agent;
 mod assembly;
 mod budget;
 mod entrance;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use mtxfleet_redis::{ConnectError, Redis};
-use mtxfleet_wire::{FleetEvent, MOST_NAMED, RegistryKeys, WorkerId, rendezvous_score};
+use mtxfleet_wire::{FleetEvent, MOST_NAMED, RegistryKeys, WorkerId};
 use redis::AsyncCommands as _;
 use redis::streams::{StreamId, StreamRangeReply};
 use tokio::sync::{mpsc, watch};
@@ -216,7 +216,7 @@ struct Agents {
 impl Agents {
     /// Ends only when nobody receives.
     async fn follow(mut self, settings: &CheckedConfig) {
-        let agents = in_own_order(settings);
+        let agents = &settings.agents;
         if agents.is_empty() {
             return std::future::pending().await;
         }
@@ -282,35 +282,12 @@ impl Agents {
     }
 }
 
-/// The agents, highest rendezvous score first: each stream of each worker has an order of its own, and so they spread.
-pub(crate) fn in_own_order(settings: &CheckedConfig) -> Vec<Url> {
-    let mut agents = settings.agents.clone();
-    let key = format!("{}/{}", settings.worker, settings.stream);
-    let score = |agent: &Url| rendezvous_score(&key, agent.as_str(), 1.0);
-    agents.sort_by(|a, b| score(b).total_cmp(&score(a)));
-    agents
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use mtxfleet_wire::{EventKind, SCHEMA, UnixMillis};
 
     use super::*;
-    use crate::config::StreamConfig;
     use crate::shared_redis::tests::a_redis;
-
-    #[test]
-    fn the_streams_of_one_worker_spread_over_the_agents() {
-        let first = |camera: u32| {
-            let agents = ["a", "b", "c", "d"].map(|host| format!("http://{host}:8780")).to_vec();
-            let config = StreamConfig::new(format!("cam{camera}"), "w", "rtsp://127.0.0.1", "lab");
-            let settings = CheckedConfig::try_from(StreamConfig { agents, ..config }).expect("valid");
-            in_own_order(&settings).swap_remove(0)
-        };
-        assert_eq!((0..100).map(first).collect::<HashSet<Url>>().len(), 4);
-    }
 
     async fn add(redis: &mut redis::aio::MultiplexedConnection, keys: &RegistryKeys, at: u64) {
         let what = EventKind::NodeSuspected;

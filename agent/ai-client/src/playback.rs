@@ -99,11 +99,14 @@ impl Reading {
         let (to_session, events) = mpsc::channel(QUEUE);
         let agents = Agents::new(settings, http, first.tail.last().map_or(Duration::ZERO, |last| last.wall));
         let began = Instant::now();
-        let log =
-            Log::new(agents.count(), wanted.clock_rate, settings.given.recording_timeout / 2, first, Duration::ZERO);
-        let stream = settings.stream.to_string();
+        let log = Log::new(
+            settings.agents.len(),
+            wanted.clock_rate,
+            settings.given.recording_timeout / 2,
+            first,
+            Duration::ZERO,
+        );
         let reader = Reader {
-            stream,
             agents,
             wanted,
             needs,
@@ -135,7 +138,6 @@ impl Reading {
 }
 
 struct Reader {
-    stream: String,
     agents: Agents,
     wanted: Wanted,
     needs: watch::Receiver<Option<Need>>,
@@ -226,10 +228,11 @@ impl Reader {
                 }
             }
         }
+        let settings = &self.agents.settings;
         let failed = |why| if log.knows_none() { Event::Unknown(why) } else { Event::Failed(why) };
-        let nothing = || Event::Nothing(format!("nothing of {} is recorded", self.stream));
+        let nothing = || Event::Nothing(format!("nothing of {} is recorded", settings.stream));
         Ok(match trouble {
-            Some(error) if self.refused.len() >= self.agents.count() => (Event::Nothing(with_causes(&error)), RETRY),
+            Some(error) if self.refused.len() >= settings.agents.len() => (Event::Nothing(with_causes(&error)), RETRY),
             Some(_) if let Some(pause) = held_up => (busy(), pause),
             _ if self.wanted.in_vain && has_answered && log.knows_none() => (nothing(), RETRY),
             Some(error) if !log.is_reading() => (failed(with_causes(&error)), RETRY),

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, LegId, Liveness, NodeId, NodeState, Role, ServerHealth, StreamView, rendezvous_score};
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use url::Url;
 
+use crate::agent::get;
 use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
-use crate::notices::in_own_order;
 use crate::spawn;
 
 /// How often the agents are asked where nodes and legs are.
@@ -23,11 +22,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The same while both legs are where they should be: an answer names every stream of the fleet.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
-
-const ANSWER: Duration = Duration::from_secs(2);
-
-/// Of an answer. 10,000 streams on one page are some 4 MiB.
-const LARGEST: usize = 16 << 20;
 
 /// Nodes tried for the second leg, one after another.
 const MOST_HOMES: usize = 4;
@@ -55,20 +49,21 @@ impl Drop for Spread {
 }
 
 impl Spread {
+    /// For a stream with two legs, whose configuration names an agent at least.
     pub(crate) fn start(settings: &CheckedConfig, http: reqwest::Client) -> Self {
         let (tell, places) = watch::channel(Arc::default());
         let (rest, mut resting) = watch::channel(false);
         let settings = settings.clone();
         let task = spawn(async move {
-            let mut agents: VecDeque<Url> = in_own_order(&settings).into();
+            let mut agents: VecDeque<Url> = settings.agents.clone().into();
             loop {
-                match look(&http, agents.front(), &settings).await {
+                match look(&http, &agents[0], &settings).await {
                     Ok(found) => {
                         tell.send_replace(Arc::new(found));
                     }
                     Err(why) => {
                         tracing::debug!(why, "an agent does not say where nodes are");
-                        agents.rotate_left(1.min(agents.len()));
+                        agents.rotate_left(1);
                     }
                 }
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -94,29 +89,10 @@ impl Spread {
     }
 }
 
-async fn look(http: &reqwest::Client, agent: Option<&Url>, settings: &CheckedConfig) -> Result<Places, String> {
-    let agent = agent.ok_or("no agent is known")?;
+async fn look(http: &reqwest::Client, agent: &Url, settings: &CheckedConfig) -> Result<Places, String> {
     let fleet: FleetView = get(http, agent, "fleet").await?;
     let streams: Vec<StreamView> = get(http, agent, "streams").await?;
     Ok(places(&fleet, &streams, settings.stream.as_str()))
-}
-
-/// `GET /v1/WHAT` of an agent.
-pub(crate) async fn get<T: DeserializeOwned>(http: &reqwest::Client, agent: &Url, what: &str) -> Result<T, String> {
-    let url = format!("{}/v1/{what}", agent.as_str().trim_end_matches('/'));
-    let asked = async {
-        let mut answer = http.get(url).send().await?.error_for_status()?;
-        let mut body = Vec::new();
-        while let Some(bytes) = answer.chunk().await? {
-            body.extend_from_slice(&bytes);
-            if body.len() > LARGEST {
-                break;
-            }
-        }
-        Ok::<_, reqwest::Error>(body)
-    };
-    let body = tokio::time::timeout(ANSWER, asked).await.map_err(|_| format!("no answer in {ANSWER:?}"))?;
-    serde_json::from_slice(&body.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
 }
 
 fn places(fleet: &FleetView, streams: &[StreamView], stream: &str) -> Places {

@@ -101,11 +101,10 @@ pub(crate) async fn open(
     workers: Option<&BTreeSet<WorkerId>>,
     last: Option<&str>,
 ) -> Result<reqwest::Response, SseError> {
-    let mut url = format!("{}/v1/events?replay={REPLAYED}", agent.as_str().trim_end_matches('/'));
     // No name holds a character that would need an escape.
     let names = workers
         .map_or_else(|| "*".to_owned(), |workers| workers.iter().map(WorkerId::as_str).collect::<Vec<_>>().join(","));
-    url += &format!("&workers={names}");
+    let url = crate::agent::url(agent, &format!("events?replay={REPLAYED}&workers={names}"));
     let mut request = http.get(url).header("accept", "text/event-stream");
     if let Some(id) = last {
         request = request.header("last-event-id", id);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use mtxfleet_wire::{KEPT_FOR, LegId, StitchCounters};
+use mtxfleet_wire::{LegId, StitchCounters};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::Instrument as _;
 
 use crate::checkpoint::{CheckpointError, Start, Store};
-use crate::config::{CheckedConfig, StreamConfig, Trust};
+use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::{Item, Track};
 use crate::items::{Items, Shelf};
 use crate::lag::Lag;
@@ -19,15 +19,13 @@ use crate::ledger::{Entry, Ledger};
 use crate::leg_change::State;
 use crate::session::{Outlets, Resuming, Session};
 use crate::uplink::Figures;
-use crate::{access, sharing, spawn, uplink};
+use crate::{access, agent, sharing, spawn, uplink};
 
 /// Events that wait for the session, and reports that wait for the uplink.
 const QUEUE: usize = 64;
 
 /// How long [`Stream::close`] waits for the last reports after the legs are closed.
 const LAST_REPORTS: Duration = Duration::from_secs(2);
-
-const CONNECT: Duration = Duration::from_secs(2);
 
 /// Why a stream could not be opened, or is over. After an error [`Stream::next`] gives `None`.
 #[derive(Debug, thiserror::Error)]
@@ -151,9 +149,7 @@ impl Stream {
                 return Err(Error::NotOpened { after: settings.given.open_timeout, why });
             }
         }
-        // Another provider may have been installed by the application; either will do.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let http = http_client(&settings.given.trust).map_err(Error::Http)?;
+        let http = agent::http_client(&settings.given.trust).map_err(Error::Http)?;
         let names = (settings.worker.to_string(), settings.stream.to_string());
         let opening = match settings.given.checkpoints.clone() {
             Some(rules) => Some((rules.explicit, Store::open(&settings, rules).await?)),
@@ -327,48 +323,10 @@ impl Stream {
     }
 }
 
-/// For agents. Behind `https://` the worker's own authorities count beside the machine's.
-pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
-    let own = match trust {
-        // It was read a moment ago.
-        Trust::Authorities(file) => {
-            reqwest::Certificate::from_pem_bundle(&mtxfleet_wire::pem_of(std::fs::read(file).unwrap_or_default()))?
-        }
-        Trust::Machine | Trust::Certificate(_) => Vec::new(),
-    };
-    let builder = || reqwest::Client::builder().no_proxy().connect_timeout(CONNECT).pool_idle_timeout(KEPT_FOR);
-    // A small container has no authorities, and plain HTTP needs none.
-    builder().tls_certs_merge(own).build().or_else(|_| builder().tls_certs_only([]).build())
-}
-
 impl futures::Stream for Stream {
     type Item = Result<Item, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(context, false)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_machine_without_authorities_speaks_plain_http() {
-        const FILE: &str = "SSL_CERT_FILE";
-        const NONE: &str = "/dev/null";
-        if std::env::var_os(FILE).is_some_and(|file| file == NONE) {
-            let _ = rustls::crypto::ring::default_provider().install_default();
-            assert!(reqwest::Client::builder().build().is_err(), "it has some");
-            http_client(&Trust::Machine).expect("a client");
-            return;
-        }
-        // Again, in a process that finds none.
-        let name = "stream::tests::a_machine_without_authorities_speaks_plain_http";
-        let mut again = std::process::Command::new(std::env::current_exe().expect("this test"));
-        again.args(["--exact", name]).env(FILE, NONE).env_remove("SSL_CERT_DIR");
-        let output = again.output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && said.contains("1 passed"), "{said}");
     }
 }

@@ -9,8 +9,7 @@ use url::Url;
 
 use crate::config::CheckedConfig;
 use crate::metrics::backlog;
-use crate::notices::in_own_order;
-use crate::{Lag, Status};
+use crate::{Lag, Status, agent};
 
 /// Reports that wait while neither Redis nor an agent can be reached; the oldest are dropped.
 const QUEUE: usize = 64;
@@ -119,39 +118,30 @@ struct Uplink {
 
 impl Uplink {
     fn new(settings: CheckedConfig, http: reqwest::Client) -> Self {
-        let agents = in_own_order(&settings).into();
+        let agents = settings.agents.clone().into();
         Self { settings, http, agents }
     }
 
     /// True when it arrived somewhere, or never can.
     async fn report(&mut self, report: &WorkerReport) -> bool {
-        let json = match serde_json::to_string(report) {
-            Ok(json) => json,
-            Err(error) => {
-                tracing::error!(%error, "a report cannot be written as JSON");
-                return true;
-            }
-        };
         let mut entry = redis::cmd("XADD");
         entry.arg(self.settings.keys.worker_reports()).arg("MAXLEN").arg("~").arg(REPORTS_KEPT);
-        let is_kept = self.by_redis(entry.arg("*").arg("report").arg(&json)).await;
+        let is_kept = self.by_redis(entry.arg("*").arg("report").arg(json(report))).await;
         if is_kept && self.agents_read_there().await {
             return true;
         }
-        let mut refused = 0;
-        for _ in 0..self.agents.len() {
-            match self.by_agent("worker-reports", &json).await {
-                Ok(()) => return true,
-                Err(error) if error.status().is_some_and(|status| status.is_client_error()) => {
-                    tracing::warn!(%error, "an agent refuses this worker's reports; check `worker_token`");
-                    refused += 1;
-                }
-                Err(error) => tracing::debug!(%error, "an agent took no report"),
+        let mut is_refused = false;
+        let failed = |error: reqwest::Error| {
+            if error.status().is_some_and(|status| status.is_client_error()) {
+                tracing::warn!(%error, "an agent refuses this worker's reports; check `worker_token`");
+                is_refused = true;
+            } else {
+                tracing::debug!(%error, "an agent took no report");
             }
-            self.agents.rotate_left(1);
-        }
+        };
+        let is_taken = self.by_agents("worker-reports", &json(report), failed).await;
         // The others have the same tokens.
-        (is_kept || self.settings.redis.is_none()) && (refused > 0 || self.agents.is_empty())
+        is_taken || ((is_kept || self.settings.redis.is_none()) && (is_refused || self.agents.is_empty()))
     }
 
     /// One that has checkpoints alone knows no nodes.
@@ -166,25 +156,16 @@ impl Uplink {
         let mut fields = redis::cmd("HSET");
         fields.arg(self.settings.keys.workers());
         for record in records {
-            let Ok(json) = serde_json::to_string(record) else { continue };
-            fields.arg(worker_field(&record.worker, &record.stream)).arg(json);
+            fields.arg(worker_field(&record.worker, &record.stream)).arg(json(record));
         }
         let is_kept = self.by_redis(&fields).await;
         if is_kept && self.agents_read_there().await {
             return true;
         }
-        let Ok(json) = serde_json::to_string(&ToldRecords { records: records.to_vec(), balancer: None }) else {
-            return false;
-        };
-        for _ in 0..self.agents.len() {
-            match self.by_agent("worker-records", &json).await {
-                Ok(()) => return true,
-                // One of a release before has no such address.
-                Err(error) => tracing::debug!(%error, "an agent took no record"),
-            }
-            self.agents.rotate_left(1);
-        }
-        is_kept
+        let told = json(&ToldRecords { records: records.to_vec(), balancer: None });
+        // One of a release before has no such address.
+        let failed = |error: reqwest::Error| tracing::debug!(%error, "an agent took no record");
+        self.by_agents("worker-records", &told, failed).await || is_kept
     }
 
     async fn by_redis(&self, command: &redis::Cmd) -> bool {
@@ -193,14 +174,21 @@ impl Uplink {
         taken.inspect_err(|why| tracing::debug!(why, "Redis does not take what this worker tells")).is_ok()
     }
 
-    async fn by_agent(&self, what: &str, json: &str) -> Result<(), reqwest::Error> {
-        let Some(agent) = self.agents.front() else { return Ok(()) };
-        let url = format!("{}/v1/{what}", agent.as_str().trim_end_matches('/'));
-        let mut request = self.http.post(url).header("content-type", "application/json").body(json.to_owned());
-        if let Some(token) = self.settings.token() {
-            request = request.bearer_auth(token);
+    /// Tells one agent after the other, until one takes it. `failed` hears of each that does not.
+    async fn by_agents(&mut self, what: &str, json: &str, mut failed: impl FnMut(reqwest::Error)) -> bool {
+        for _ in 0..self.agents.len() {
+            let request = self.http.post(agent::url(&self.agents[0], what)).timeout(ANSWER);
+            let mut request = request.header("content-type", "application/json").body(json.to_owned());
+            if let Some(token) = self.settings.token() {
+                request = request.bearer_auth(token);
+            }
+            match request.send().await.and_then(reqwest::Response::error_for_status) {
+                Ok(_) => return true,
+                Err(error) => failed(error),
+            }
+            self.agents.rotate_left(1);
         }
-        request.timeout(ANSWER).send().await?.error_for_status().map(drop)
+        false
     }
 
     /// The record goes with the stream. An agent forgets it by itself.
@@ -208,6 +196,11 @@ impl Uplink {
         let field = worker_field(&self.settings.worker, &self.settings.stream);
         self.by_redis(redis::cmd("HDEL").arg(self.settings.keys.workers()).arg(field)).await;
     }
+}
+
+/// Of names and numbers, which can always be written so.
+fn json(told: &impl serde::Serialize) -> String {
+    serde_json::to_string(told).unwrap_or_default()
 }
 
 fn unix_now() -> UnixMillis {

@@ -10,9 +10,8 @@ use mtxfleet_wire::{FleetView, LegNotice, MemberView};
 use tokio::time::Instant;
 use url::Url;
 
+use crate::agent::get;
 use crate::config::{CheckedConfig, Via};
-use crate::notices::in_own_order;
-use crate::redundancy::get;
 
 /// Agents that may fail to answer one after another.
 const ASKED: usize = 3;
@@ -45,7 +44,7 @@ impl Vouching {
         if let Some(lack) = lack(settings) {
             tracing::warn!("{lack}");
         }
-        let agents = in_own_order(settings).into();
+        let agents = settings.agents.clone().into();
         Self { http: http.clone(), agents, members: HashSet::new(), asked: None, are_silent: false }
     }
 

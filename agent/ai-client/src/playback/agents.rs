@@ -7,10 +7,9 @@ use mtxfleet_wire::{RecordingsView, UnixMillis};
 use url::Url;
 
 use super::piece::{Cursor, Piece};
-use crate::access::reason;
+use crate::agent::{reason, url};
 use crate::config::CheckedConfig;
 use crate::fmp4::Fmp4Error;
-use crate::notices::in_own_order;
 use crate::segment::Index;
 
 /// For the head of an answer, and between two pieces of it, at most. Where live frames wait for it, another agent has to be asked in time.
@@ -53,15 +52,13 @@ pub(super) enum ReadError {
     Fmp4(#[from] Fmp4Error),
     #[error("the recording has no H.264 or H.265 track like the stream's")]
     OtherTrack,
-    #[error("no agent is known")]
-    NoAgent,
 }
 
 impl ReadError {
     /// Asked again, the same agent says the same.
     pub(super) fn is_refusal(&self) -> bool {
         matches!(self, Self::Refused(_, status, _) if matches!(status.as_u16(), 400 | 401 | 403 | 405))
-            || matches!(self, Self::OtherTrack | Self::NoAgent)
+            || matches!(self, Self::OtherTrack)
     }
 
     /// It says something of the recording, and not of the way to it.
@@ -104,11 +101,10 @@ impl Answer {
     }
 }
 
-/// In the order in which this worker asks them.
+/// By their places in the configuration, which names one at least where recordings are read.
 pub(super) struct Agents {
     http: reqwest::Client,
-    urls: Vec<Url>,
-    settings: CheckedConfig,
+    pub settings: CheckedConfig,
     /// Nothing is wanted of before. It stays the same: MediaMTX has a span that began earlier begin there, and by that it is known.
     since: UnixMillis,
 }
@@ -116,13 +112,8 @@ pub(super) struct Agents {
 impl Agents {
     /// `place` is when the frame was taken that the first wanted one follows.
     pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
-        let urls = in_own_order(settings).into_iter().collect();
         let since = UnixMillis(place.saturating_sub(MARGIN).as_millis() as u64);
-        Self { http, urls, settings: settings.clone(), since }
-    }
-
-    pub(super) fn count(&self) -> usize {
-        self.urls.len().max(1)
+        Self { http, settings: settings.clone(), since }
     }
 
     /// What lies around a time. How long ago that is counts, so that no clock has to agree with another.
@@ -182,8 +173,8 @@ impl Agents {
     }
 
     async fn get(&self, agent: usize, what: &str, query: &[(&str, String)]) -> Result<Answer, ReadError> {
-        let agent = self.urls.get(agent).ok_or(ReadError::NoAgent)?.clone();
-        let url = format!("{}/v1/{what}/{}", agent.as_str().trim_end_matches('/'), self.settings.stream);
+        let agent = self.settings.agents[agent].clone();
+        let url = url(&agent, &format!("{what}/{}", self.settings.stream));
         let asked = crate::login::send(&self.settings, self.http.get(url).query(query));
         let within = ANSWER.min((self.settings.given.recording_timeout / 2).max(SHORTEST_ANSWER));
         let response = match tokio::time::timeout(within, asked).await {
