@@ -8,13 +8,14 @@
 //! receives it.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use mtxfleet_redis::{ConnectError, Redis};
 use mtxfleet_wire::{FleetEvent, MOST_NAMED, RegistryKeys, WorkerId};
 use redis::AsyncCommands as _;
-use redis::streams::{StreamId, StreamRangeReply};
+use redis::streams::StreamRangeReply;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use url::Url;
@@ -48,36 +49,29 @@ const FIRST_WAIT: Duration = Duration::from_millis(100);
 const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
 /// Who writes Redis may say anything, so what comes from there is told apart. `workers` are those whose streams listen. Runs until it is
-/// dropped or nobody receives any more.
+/// dropped, as its receivers are.
 pub(crate) async fn run(
-    settings: CheckedConfig,
-    http: reqwest::Client,
+    settings: &CheckedConfig,
+    http: &reqwest::Client,
     workers: watch::Receiver<BTreeSet<WorkerId>>,
     from_redis: mpsc::Sender<FleetEvent>,
     from_agents: mpsc::Sender<FleetEvent>,
 ) {
-    let (agents_tell, agent_tells) = watch::channel(false);
-    let agents = Agents { http, workers, events: from_agents.clone(), tell: agents_tell };
-    tokio::select! {
-        () = stand_in(&settings, &from_redis, agent_tells) => {}
-        () = agents.follow(&settings) => {}
-        () = from_agents.closed() => {}
-    }
+    let (tell, agent_tells) = watch::channel(false);
+    let mut agents = Agents { http: http.clone(), workers, events: from_agents, tell };
+    tokio::join!(stand_in(settings, &from_redis, agent_tells), agents.follow(settings));
 }
 
-/// Redis, while no agent tells. Ends only when nobody receives.
+/// Redis, if there is one, while no agent tells.
 async fn stand_in(settings: &CheckedConfig, events: &mpsc::Sender<FleetEvent>, mut agent_tells: watch::Receiver<bool>) {
-    let Some(redis) = &settings.redis else { return std::future::pending().await };
+    let Some(redis) = &settings.redis else { return };
     let head_start = if settings.agents.is_empty() { Duration::ZERO } else { HEAD_START };
-    loop {
-        if agent_tells.wait_for(|tells| !*tells).await.is_err() {
-            return;
-        }
+    while agent_tells.wait_for(|tells| !*tells).await.is_ok() {
         if tokio::time::timeout(head_start, agent_tells.wait_for(|tells| *tells)).await.is_ok() {
             continue;
         }
         tokio::select! {
-            () = follow_redis(redis.server(), &settings.keys, events) => return,
+            () = follow_redis(redis.server(), &settings.keys, events) => {}
             _ = agent_tells.wait_for(|tells| *tells) => {}
         }
     }
@@ -95,15 +89,12 @@ enum LinkError {
     Closed,
 }
 
-/// Ends only when nobody receives.
+/// Never ends.
 async fn follow_redis(redis: &Redis, keys: &RegistryKeys, events: &mpsc::Sender<FleetEvent>) {
     let (mut last, mut wait, mut is_said) = (None, FIRST_WAIT, false);
-    while !events.is_closed() {
+    loop {
         let mut was_there = false;
-        let error = match follow_redis_once(redis, keys, events, &mut was_there, &mut last).await {
-            Ok(()) => return,
-            Err(error) => error,
-        };
+        let Err(error) = follow_redis_once(redis, keys, events, &mut was_there, &mut last).await;
         if was_there || !is_said {
             tracing::warn!(%error, "neither Redis nor an agent tells this worker of drains: one would cut it off");
             (wait, is_said) = (FIRST_WAIT, true);
@@ -115,14 +106,14 @@ async fn follow_redis(redis: &Redis, keys: &RegistryKeys, events: &mpsc::Sender<
     }
 }
 
-/// `Ok` when nobody receives.
+/// Until the connection fails.
 async fn follow_redis_once(
     redis: &Redis,
     keys: &RegistryKeys,
     events: &mpsc::Sender<FleetEvent>,
     is_there: &mut bool,
     last: &mut Option<String>,
-) -> Result<(), LinkError> {
+) -> Result<Infallible, LinkError> {
     let mut log = redis.connect(&keys.event_log(), ANSWER).await?;
     log.set_response_timeout(ANSWER);
     let mut pubsub = redis.listen(ANSWER).await?;
@@ -138,30 +129,26 @@ async fn follow_redis_once(
         // The first tick comes at once: what was published before the subscription is in the log by then.
         tokio::select! {
             _ = read_log.tick() => {
-                if !catch_up(&mut log, keys, events, last).await? {
-                    return Ok(());
-                }
+                catch_up(&mut log, keys, events, last).await?;
                 if !std::mem::replace(is_there, true) {
                     tracing::debug!("notices come from Redis: no agent tells any");
                 }
             }
             message = messages.next(), if may_listen => {
                 let payload: String = message.ok_or(LinkError::Closed)?.get_payload()?;
-                if !pass_on(&payload, events).await {
-                    return Ok(());
-                }
+                pass_on(&payload, events).await;
             }
         }
     }
 }
 
-/// Reads the log from `last` to its end. False when nobody receives.
+/// Reads the log from `last` to its end.
 async fn catch_up(
     redis: &mut redis::aio::MultiplexedConnection,
     keys: &RegistryKeys,
     events: &mpsc::Sender<FleetEvent>,
     last: &mut Option<String>,
-) -> Result<bool, LinkError> {
+) -> Result<(), LinkError> {
     if last.is_none() {
         let newest: StreamRangeReply = redis.xrevrange_count(keys.event_log(), "+", "-", 1).await?;
         // An id begins with its time: milliseconds since 1970, by Redis's clock.
@@ -171,10 +158,8 @@ async fn catch_up(
     while let Some(from) = last {
         let StreamRangeReply { ids, .. } =
             redis.xrange_count(keys.event_log(), format!("({from}"), "+", LOG_PAGE).await?;
-        for entry in &ids {
-            if !pass_entry_on(entry, events).await {
-                return Ok(false);
-            }
+        for text in ids.iter().filter_map(|entry| entry.get::<String>("event")) {
+            pass_on(&text, events).await;
         }
         if let Some(newest) = ids.last() {
             from.clone_from(&newest.id);
@@ -183,24 +168,13 @@ async fn catch_up(
             break;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
-async fn pass_entry_on(entry: &StreamId, events: &mpsc::Sender<FleetEvent>) -> bool {
-    match entry.get::<String>("event") {
-        Some(text) => pass_on(&text, events).await,
-        None => true,
-    }
-}
-
-/// False when nobody receives.
-async fn pass_on(text: &str, events: &mpsc::Sender<FleetEvent>) -> bool {
+async fn pass_on(text: &str, events: &mpsc::Sender<FleetEvent>) {
     match serde_json::from_str(text) {
-        Ok(event) => events.send(event).await.is_ok(),
-        Err(error) => {
-            tracing::debug!(%error, "an event that this version does not know");
-            true
-        }
+        Ok(event) => _ = events.send(event).await,
+        Err(error) => tracing::debug!(%error, "an event that this version does not know"),
     }
 }
 
@@ -214,18 +188,12 @@ struct Agents {
 }
 
 impl Agents {
-    /// Ends only when nobody receives.
-    async fn follow(mut self, settings: &CheckedConfig) {
+    /// Never ends, if there are any.
+    async fn follow(&mut self, settings: &CheckedConfig) {
         let agents = &settings.agents;
-        if agents.is_empty() {
-            return std::future::pending().await;
-        }
         let (mut wait, mut in_vain) = (FIRST_WAIT, 0);
         let (mut last, mut trusted_after) = (None, Duration::ZERO);
         for agent in agents.iter().cycle() {
-            if self.events.is_closed() {
-                return;
-            }
             if agents.len() > 1 {
                 // Each numbers its events by itself.
                 last = None;
@@ -272,7 +240,7 @@ impl Agents {
             };
             let is_more = |now: &BTreeSet<WorkerId>| asked.as_ref().is_some_and(|asked| !now.is_subset(asked));
             tokio::select! {
-                error = sse::read(answer, last, events) => return (Some(since.elapsed()), error),
+                Err(error) = sse::read(answer, last, events) => return (Some(since.elapsed()), error),
                 () = believing => {}
                 _ = workers.wait_for(is_more) => {}
             }
@@ -327,7 +295,7 @@ mod tests {
         let (events, mut heard) = mpsc::channel(1_000);
         let (mut log, mut last) = (server.connect().await.expect("it answers"), None);
         let mut read = async || {
-            assert!(catch_up(&mut log, &keys, &events, &mut last).await.expect("read"));
+            catch_up(&mut log, &keys, &events, &mut last).await.expect("read");
             std::iter::from_fn(|| heard.try_recv().ok()).map(|event| event.at.0).collect::<Vec<_>>()
         };
         assert_eq!(read().await, (0..60).rev().map(|second| now - 1_000 * second).collect::<Vec<_>>());

@@ -88,25 +88,31 @@ async fn follow(feed: Arc<Feed>, settings: CheckedConfig, http: reqwest::Client)
     let (from_redis, mut by_redis) = mpsc::channel(QUEUE);
     let (from_agents, mut by_agent) = mpsc::channel(QUEUE);
     let mut vouching = Vouching::new(&settings, &http);
-    let following = notices::run(settings.clone(), http.clone(), feed.workers.subscribe(), from_redis, from_agents);
-    let telling = tell_records(settings, http, || feed.records());
-    // By itself, since agents that vouch for an order may take their time.
     let ordering = async {
         while let Some(event) = by_redis.recv().await {
             feed.tell_if_vouched_for(event, &mut vouching).await;
         }
-        std::future::pending::<()>().await;
     };
-    tokio::pin!(following, telling, ordering);
-    let mut look = tokio::time::interval(LOOK_EVERY);
-    loop {
-        tokio::select! {
-            () = &mut following => return,
-            () = &mut telling => return,
-            Some(event) = by_agent.recv() => feed.tell(&event),
-            () = &mut ordering => {}
-            _ = look.tick() => if feed.is_left() { return },
+    let passing_on = async {
+        while let Some(event) = by_agent.recv().await {
+            feed.tell(&event);
         }
+    };
+    // Each by itself, since agents that vouch for an order may take their time.
+    let working = futures::future::join4(
+        notices::run(&settings, &http, feed.workers.subscribe(), from_redis, from_agents),
+        tell_records(settings.clone(), http.clone(), || feed.records()),
+        ordering,
+        passing_on,
+    );
+    let needed = async {
+        while !feed.is_left() {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    };
+    tokio::select! {
+        _ = working => {}
+        () = needed => {}
     }
 }
 

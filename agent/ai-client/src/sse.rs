@@ -118,17 +118,6 @@ pub(crate) async fn read(
     answer: reqwest::Response,
     last: &mut Option<String>,
     events: &mpsc::Sender<FleetEvent>,
-) -> SseError {
-    match read_until_failure(answer, last, events).await {
-        Ok(never) => match never {},
-        Err(error) => error,
-    }
-}
-
-async fn read_until_failure(
-    answer: reqwest::Response,
-    last: &mut Option<String>,
-    events: &mpsc::Sender<FleetEvent>,
 ) -> Result<std::convert::Infallible, SseError> {
     let mut body = answer.bytes_stream();
     let mut parser = SseParser::default();
