@@ -36,7 +36,7 @@ pub(crate) async fn check(settings: CheckedConfig, http: reqwest::Client) {
 
 async fn redis_of(settings: &CheckedConfig) -> Result<(), String> {
     let Some(redis) = &settings.redis else { return Ok(()) };
-    match redis.ask(redis::cmd("EXISTS").arg(settings.keys.nodes())).await? {
+    match redis.exists(settings.keys.nodes()).await? {
         true => Ok(()),
         false => Err(format!("it knows no fleet called {}: check `cluster`", settings.cluster)),
     }
@@ -94,7 +94,7 @@ pub(crate) async fn opened(
 async fn is_published(settings: &CheckedConfig, http: &reqwest::Client) -> Option<bool> {
     // Where there is no such fleet, nothing is known of its streams.
     if let Some(redis) = &settings.redis
-        && let Ok(true) = redis.ask(redis::cmd("EXISTS").arg(settings.keys.nodes())).await
+        && let Ok(true) = redis.exists(settings.keys.nodes()).await
     {
         let mut asked = redis::cmd("HEXISTS");
         if let Ok(found) = redis.ask(asked.arg(settings.keys.streams()).arg(settings.stream.as_str())).await {

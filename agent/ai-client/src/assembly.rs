@@ -10,11 +10,12 @@ use mtxfleet_stitch::{AccessUnit, Codec, LegKey, Output, RtpPacket, Stitch, Stit
 use mtxfleet_wire::StitchCounters;
 
 use crate::budget::Share;
+use crate::clock::wall_now;
 use crate::frame::{self, Discontinuity, Frame, Item, Track};
 use crate::ledger::{Entry, Ledger};
 use crate::leg::LegItem;
 use crate::pace::Pace;
-use crate::playback::{self, wall_now};
+use crate::playback;
 use crate::resume::{Entry as Entered, HandedOver, Live, Need, Out, Splice};
 use crate::wall::{self, WallClock};
 

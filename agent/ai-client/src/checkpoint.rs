@@ -19,11 +19,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::clock::{millis, wall_now};
 use crate::config::CheckedConfig;
 use crate::frame::Track;
 use crate::journal::{Journal, JournalError, Page};
 use crate::ledger::Ledger;
-use crate::playback::wall_now;
 use crate::resume::HandedOver;
 
 /// At the start, before the journal has to do.
@@ -244,15 +244,14 @@ impl Store {
     /// Why there may have been a checkpoint, where there is none.
     async fn lost(&self) -> Option<String> {
         let redis = self.settings.redis.as_ref()?;
-        // A user of Redis who may not look there learns nothing.
-        let exists = async |key: String| redis.ask::<bool>(redis::cmd("EXISTS").arg(key)).await.ok();
         // Agents write their nodes and what was lost in one step. Without nodes, they have not noticed yet, or none uses
         // this Redis.
         let until = Instant::now() + AGENTS_WITHIN;
-        while !exists(self.settings.keys.nodes()).await? && Instant::now() < until {
+        // A user of Redis who may not look there learns nothing.
+        while !redis.exists(self.settings.keys.nodes()).await.ok()? && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let was_emptied = exists(self.settings.keys.emptied()).await?;
+        let was_emptied = redis.exists(self.settings.keys.emptied()).await.ok()?;
         was_emptied.then(|| "Redis has lost everything lately, perhaps a checkpoint of this worker, too".to_owned())
     }
 
@@ -491,10 +490,6 @@ async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journa
         Ok((journal, page))
     });
     opened.await.unwrap_or_else(|error| Err(JournalError::Io { path, doing: "read", source: error.into() }))
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The one that is further.

@@ -13,6 +13,8 @@ use mp4_atom::{Atom as _, Codec as SampleEntry, DecodeMaybe as _, FourCC, Header
 use mtxfleet_stitch::Codec;
 use mtxfleet_wire::UnixMillis;
 
+use crate::clock::millis;
+
 /// A box larger than this is refused; MediaMTX writes a fragment a second.
 const LARGEST_BOX: usize = 64 << 20;
 
@@ -185,13 +187,13 @@ impl Parser {
 
     /// When the fragment begins whose data comes next, by the clock of the node.
     pub(crate) fn next_begin(&self) -> Option<UnixMillis> {
-        self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| millis(times.start))
+        self.times(self.fragment.as_ref()?.0.traf.first()?).map(|times| UnixMillis(millis(times.start)))
     }
 
     /// And when the last of its tracks ends.
     pub(crate) fn next_end(&self) -> Option<UnixMillis> {
         let tracks = self.fragment.as_ref()?.0.traf.iter();
-        tracks.filter_map(|track| self.times(track)).map(|times| millis(times.end)).max()
+        tracks.filter_map(|track| self.times(track)).map(|times| UnixMillis(millis(times.end))).max()
     }
 
     /// When a fragment of this segment begins and ends, and whether it has a keyframe: by its pictures, or else by what it has.
@@ -283,10 +285,6 @@ impl Parser {
         }
         Ok(())
     }
-}
-
-fn millis(time: Duration) -> UnixMillis {
-    UnixMillis(time.as_millis() as u64)
 }
 
 fn samples(track: &Traf) -> impl Iterator<Item = TrunEntry> {

@@ -1,16 +1,15 @@
 //! Items on their way from the session to the application: every one, or the newest.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
 
-use crate::Error;
 use crate::frame::{Discontinuity, Frame, Item, Track};
 use crate::lag::Lag;
 use crate::newest::{Kind, Newest};
+use crate::{Error, Task, lock};
 
 pub(crate) type Given = Result<Item, Error>;
 
@@ -26,7 +25,7 @@ impl Items {
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Given>> {
         match self {
             Self::Every(items) => items.poll_recv(context),
-            Self::Newest(shelf) => shelf.state().poll_next(context, decodes),
+            Self::Newest(shelf) => lock(&shelf.state).poll_next(context, decodes),
         }
     }
 
@@ -34,7 +33,7 @@ impl Items {
     pub(crate) fn close(&mut self) {
         match self {
             Self::Every(items) => items.close(),
-            Self::Newest(shelf) => shelf.filling.abort(),
+            Self::Newest(shelf) => shelf.filling.0.abort(),
         }
     }
 }
@@ -44,7 +43,8 @@ impl Items {
 #[derive(Debug)]
 pub(crate) struct Shelf {
     state: Arc<Mutex<State>>,
-    filling: AbortHandle,
+    /// The session ends when this does, which has its receiver.
+    filling: Task,
 }
 
 #[derive(Debug)]
@@ -80,36 +80,21 @@ impl Shelf {
             error: None,
             waits: None,
         }));
-        let filling = tokio::spawn(fill(Arc::clone(&state), items, lag)).abort_handle();
+        let filling = Task(tokio::spawn(fill(Arc::clone(&state), items, lag)).abort_handle());
         Self { state, filling }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
-    }
-}
-
-impl Drop for Shelf {
-    fn drop(&mut self) {
-        // The session ends when its receiver is gone.
-        self.filling.abort();
     }
 }
 
 async fn fill(state: Arc<Mutex<State>>, mut items: mpsc::Receiver<Given>, lag: watch::Sender<Lag>) {
     while let Some(item) = items.recv().await {
-        let skipped = locked(&state).put(item);
+        let skipped = lock(&state).put(item);
         if skipped > 0 {
             lag.send_modify(|lag| lag.skipped += skipped);
         }
     }
-    let mut state = locked(&state);
+    let mut state = lock(&state);
     state.ended = true;
     state.wake();
-}
-
-fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl State {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mtxfleet_wire::{Checkpoint, InvalidCheckpoint, StreamName, WorkerId};
 use serde::Serialize;
 
-use crate::playback::wall_now;
+use crate::clock::wall_now;
 
 /// A checkpoint is about 2 KiB.
 const LARGEST: u64 = 1 << 20;

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
 use crate::config::LARGEST_BUFFER;
+use crate::lock;
 use crate::resume::HandedOver;
 
 /// Frames that an application may still be busy with. At 25 fps 4096 are 164 s.
@@ -55,7 +56,7 @@ impl Entry {
 impl Ledger {
     /// Frames of an earlier life, oldest first.
     pub(crate) fn begin_with(&self, known: impl IntoIterator<Item = HandedOver>) {
-        let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frames = lock(&self.frames);
         frames.known.extend(known);
         frames.count = frames.known.len() as u64;
         self.done.store(frames.count, Ordering::Relaxed);
@@ -63,7 +64,7 @@ impl Ledger {
 
     /// The next frame handed over.
     pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> Entry {
-        let mut frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut frames = lock(&self.frames);
         frames.known.push_back(known);
         frames.count += 1;
         let needed = self.done().saturating_sub(IN_CHECKPOINT as u64);
@@ -81,7 +82,7 @@ impl Ledger {
 
     /// The frames up to that one, the last ones only; empty when it is too long ago.
     pub(crate) fn up_to(&self, number: u64) -> Vec<HandedOver> {
-        let frames = self.frames.lock().unwrap_or_else(PoisonError::into_inner);
+        let frames = lock(&self.frames);
         let newer = usize::try_from(frames.count.saturating_sub(number)).unwrap_or(usize::MAX);
         let end = frames.known.len().saturating_sub(newer);
         frames.known.range(end.saturating_sub(IN_CHECKPOINT)..end).copied().collect()

@@ -50,6 +50,7 @@ mod access;
 mod agent;
 mod assembly;
 mod budget;
+mod clock;
 mod entrance;
 mod fmp4;
 mod following;
@@ -102,4 +103,19 @@ pub use tunnel::open as open_tunnel;
 /// A task of the stream that this one is of: what it logs names that, too.
 fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> tokio::task::JoinHandle<T> {
     tokio::spawn(tracing::Instrument::in_current_span(task))
+}
+
+/// A task that ends when this is dropped.
+#[derive(Debug)]
+struct Task(tokio::task::AbortHandle);
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Also after a panic: one stream's is not the end of the others.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -3,15 +3,14 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::AbortHandle;
 
-use crate::{Lag, State, Status, Stream};
+use crate::{Lag, State, Status, Stream, Task, lock};
 
 /// Connections to the listener at a time; Prometheus needs one.
 const CONNECTIONS: usize = 16;
@@ -40,7 +39,7 @@ struct Followed {
 #[derive(Debug)]
 pub struct MetricsListener {
     address: SocketAddr,
-    task: AbortHandle,
+    _task: Task,
 }
 
 impl MetricsListener {
@@ -68,19 +67,13 @@ impl MetricsListener {
                 });
             }
         });
-        Ok(Self { address, task: task.abort_handle() })
+        Ok(Self { address, _task: Task(task.abort_handle()) })
     }
 
     /// Where it listens.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
-    }
-}
-
-impl Drop for MetricsListener {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -177,7 +170,7 @@ impl Metrics {
         let (worker, name) = stream.names();
         let (status, lag) = (stream.watch(), stream.watch_lag());
         let followed = Followed { worker: worker.to_owned(), stream: name.to_owned(), status, lag };
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = lock(&self.streams);
         // Also where nobody ever looks at the page. Two of the same names would be one series twice.
         let is_other = |other: &Followed| (&other.worker, &other.stream) != (&followed.worker, &followed.stream);
         streams.retain(|other| other.status.borrow().state != State::Closed && is_other(other));
@@ -187,7 +180,7 @@ impl Metrics {
     /// `mtxfleet_worker_...{worker="...",stream="..."} VALUE`, in Prometheus's text format 0.0.4.
     #[must_use]
     pub fn render(&self) -> String {
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = lock(&self.streams);
         streams.retain(|followed| followed.status.borrow().state != State::Closed);
         let mut text = String::new();
         for figure in FIGURES {

@@ -7,20 +7,20 @@ mod piece;
 mod samples;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use mtxfleet_stitch::{Codec, RtpPacket};
 use mtxfleet_wire::with_causes;
 use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::clock::wall_now;
 use crate::config::CheckedConfig;
 use crate::fmp4::Sample;
 use crate::packets;
 use crate::resume::alignment::Mark;
 use crate::resume::{Entry, Need, Recorded};
-use crate::spawn;
+use crate::{Task, spawn};
 use agents::{Agents, Answer, ReadError};
 use log::{Ask, Log, ReadFailure};
 use piece::{Cursor, Piece, PieceFrame};
@@ -72,13 +72,7 @@ pub(crate) struct Reading {
     need: watch::Sender<Option<Need>>,
     hurry: watch::Sender<bool>,
     events: mpsc::Receiver<Event>,
-    task: AbortHandle,
-}
-
-impl Drop for Reading {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: Task,
 }
 
 /// What the recording is read for.
@@ -117,8 +111,7 @@ impl Reading {
             refused: BTreeSet::new(),
             broke_off: None,
         };
-        let task = spawn(reader.run(log)).abort_handle();
-        Self { need, hurry, events, task }
+        Self { need, hurry, events, _task: Task(spawn(reader.run(log)).abort_handle()) }
     }
 
     /// The next event; cancel-safe. `None` never comes while this value lives.
@@ -355,11 +348,6 @@ impl Reader {
             frame,
         }
     }
-}
-
-/// Since 1970.
-pub(crate) fn wall_now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

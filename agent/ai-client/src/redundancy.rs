@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, LegId, Liveness, NodeId, NodeState, Role, ServerHealth, StreamView, rendezvous_score};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use url::Url;
 
 use crate::agent::get;
 use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
-use crate::spawn;
+use crate::{Task, spawn};
 
 /// How often the agents are asked where nodes and legs are.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -39,13 +38,7 @@ pub(crate) struct Places {
 pub(crate) struct Spread {
     places: watch::Receiver<Arc<Places>>,
     rest: watch::Sender<bool>,
-    task: AbortHandle,
-}
-
-impl Drop for Spread {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: Task,
 }
 
 impl Spread {
@@ -70,7 +63,7 @@ impl Spread {
                 let _ = tokio::time::timeout(LOOK_SELDOM - LOOK_EVERY, resting.wait_for(|rest| !*rest)).await;
             }
         });
-        Self { places, rest, task: task.abort_handle() }
+        Self { places, rest, _task: Task(task.abort_handle()) }
     }
 
     /// Whether there is little to look for.

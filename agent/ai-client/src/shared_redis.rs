@@ -1,6 +1,6 @@
 //! One connection to Redis for all streams of a process: for their reports, records and checkpoints. Notices come by others.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mtxfleet_redis::Redis;
@@ -8,6 +8,8 @@ use mtxfleet_wire::with_causes;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisResult, ScriptInvocation};
 use tokio::time::Instant;
+
+use crate::lock;
 
 /// For each step of a connection, and for each answer.
 const ANSWER: Duration = Duration::from_secs(1);
@@ -46,7 +48,7 @@ struct Lent {
 impl SharedRedis {
     /// `led_by` is alike for all that lead to the same Redis in the same way.
     pub(crate) fn new(led_by: u64, redis: Redis, key: String) -> Self {
-        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&ALL);
         all.retain(|(_, known)| known.strong_count() > 0);
         let known = all.iter().find(|(by, _)| *by == led_by).and_then(|(_, known)| known.upgrade());
         Self(known.unwrap_or_else(|| {
@@ -66,6 +68,12 @@ impl SharedRedis {
         let mut lent = self.lend().await?;
         let answer = command.query_async(&mut lent.connection).await;
         self.take_back(&lent, answer).await
+    }
+
+    /// # Errors
+    /// As [`SharedRedis::ask`].
+    pub(crate) async fn exists(&self, key: String) -> Result<bool, String> {
+        self.ask(redis::cmd("EXISTS").arg(key)).await
     }
 
     /// # Errors

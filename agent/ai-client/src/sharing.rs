@@ -2,7 +2,7 @@
 //! streams. Each is told what concerns it, and how all of them fare is told at once.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mtxfleet_wire::{DrainNotice, EventKind, FleetEvent, LegNotice, MoveOrder, StreamName, WorkerId, WorkerRecord};
@@ -10,9 +10,9 @@ use tokio::sync::{mpsc, watch};
 
 use crate::config::CheckedConfig;
 use crate::leg_change::State;
-use crate::notices;
 use crate::uplink::{Figures, tell_records};
 use crate::vouching::Vouching;
+use crate::{lock, notices};
 
 /// Events that may wait for a stream.
 const QUEUE: usize = 64;
@@ -205,10 +205,6 @@ fn event_for(event: &FleetEvent, worker: &WorkerId, stream: &StreamName) -> Opti
         _ => return None,
     };
     Some(FleetEvent { schema: event.schema, id: event.id.clone(), at: event.at, node: event.node.clone(), what })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! What the worker tells the fleet: reports about handovers, and how its streams fare. Through Redis, else through an agent.
 
 use std::collections::VecDeque;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use mtxfleet_wire::{StreamName, ToldRecords, UnixMillis, WorkerId, WorkerRecord, WorkerReport, worker_field};
 use tokio::sync::{mpsc, watch};
 use url::Url;
 
+use crate::clock::{millis, wall_now};
 use crate::config::CheckedConfig;
 use crate::metrics::backlog;
 use crate::{Lag, Status, agent};
@@ -96,7 +97,6 @@ pub(crate) struct Figures {
 impl Figures {
     pub(crate) fn record(&self, worker: &WorkerId, stream: &StreamName) -> WorkerRecord {
         let (status, lag) = (self.status.borrow(), *self.lag.borrow());
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         WorkerRecord {
             worker: worker.clone(),
             stream: stream.clone(),
@@ -104,7 +104,7 @@ impl Figures {
             legs: status.legs,
             last_pause_ms: status.last_pause.map(millis),
             backlog_ms: backlog(&status, &lag).map(millis),
-            updated: unix_now(),
+            updated: UnixMillis(millis(wall_now())),
         }
     }
 }
@@ -147,8 +147,7 @@ impl Uplink {
     /// One that has checkpoints alone knows no nodes.
     async fn agents_read_there(&self) -> bool {
         let Some(redis) = &self.settings.redis else { return false };
-        let nodes = self.settings.keys.nodes();
-        self.agents.is_empty() || redis.ask::<bool>(redis::cmd("EXISTS").arg(nodes)).await.unwrap_or(true)
+        self.agents.is_empty() || redis.exists(self.settings.keys.nodes()).await.unwrap_or(true)
     }
 
     /// True when somebody has them.
@@ -201,9 +200,4 @@ impl Uplink {
 /// Of names and numbers, which can always be written so.
 fn json(told: &impl serde::Serialize) -> String {
     serde_json::to_string(told).unwrap_or_default()
-}
-
-fn unix_now() -> UnixMillis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    UnixMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

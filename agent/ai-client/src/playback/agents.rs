@@ -8,6 +8,7 @@ use url::Url;
 
 use super::piece::{Cursor, Piece};
 use crate::agent::{reason, url};
+use crate::clock::millis;
 use crate::config::CheckedConfig;
 use crate::fmp4::Fmp4Error;
 use crate::segment::Index;
@@ -112,7 +113,7 @@ pub(super) struct Agents {
 impl Agents {
     /// `place` is when the frame was taken that the first wanted one follows.
     pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
-        let since = UnixMillis(place.saturating_sub(MARGIN).as_millis() as u64);
+        let since = UnixMillis(millis(place.saturating_sub(MARGIN)));
         Self { http, settings: settings.clone(), since }
     }
 
@@ -131,7 +132,7 @@ impl Agents {
         time: Duration,
     ) -> Result<Index, ReadError> {
         let query = [
-            ("start", millis(time).to_rfc3339()),
+            ("start", UnixMillis(millis(time)).to_rfc3339()),
             ("node", piece.node.to_string()),
             ("run", run.clone()),
             ("segment", number.to_string()),
@@ -166,7 +167,7 @@ impl Agents {
     }
 
     async fn span(&self, agent: usize, piece: &Piece, start: Duration, length: Duration) -> Result<Answer, ReadError> {
-        let start = millis(start);
+        let start = UnixMillis(millis(start));
         let seconds = length.as_secs_f64().to_string();
         let query = [("start", start.to_rfc3339()), ("duration", seconds), ("node", piece.node.to_string())];
         Ok(Answer { began: Duration::from_millis(start.0), ..self.get(agent, "playback", &query).await? })
@@ -193,8 +194,4 @@ impl Agents {
         let text = tokio::time::timeout(within, response.text()).await.ok().and_then(Result::ok).unwrap_or_default();
         Err(ReadError::Refused(agent, status, reason(&text)))
     }
-}
-
-fn millis(time: Duration) -> UnixMillis {
-    UnixMillis(u64::try_from(time.as_millis()).unwrap_or_default())
 }
