@@ -14,7 +14,6 @@ use mtxfleet_wire::{
     CHECKPOINT_KEPT, CHECKPOINT_SCHEMA, Checkpoint, CheckpointFrame, InvalidCheckpoint, StreamName, UnixMillis,
     WorkerId, with_causes,
 };
-use redis::ScriptInvocation;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -25,6 +24,7 @@ use crate::frame::Track;
 use crate::journal::{Journal, JournalError, Page};
 use crate::ledger::Ledger;
 use crate::resume::HandedOver;
+use crate::shared_redis::SharedRedis;
 
 /// At the start, before the journal has to do.
 const CLAIM_WITHIN: Duration = Duration::from_secs(3);
@@ -107,30 +107,14 @@ pub enum CheckpointError {
     Superseded { worker: WorkerId, stream: StreamName, epoch: u64, own: u64 },
 }
 
-#[derive(Debug, thiserror::Error)]
-enum RedisProblem {
-    #[error("{0}")]
-    Away(String),
-    #[error("an answer that makes no sense: {0:?}")]
-    Odd(Vec<String>),
-}
-
-/// What is asked of `claim.lua`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ask {
-    /// What stands there; nothing is changed.
-    Look,
-    /// The checkpoint, unless a copy has it that began after this one.
-    Take,
-}
-
-/// What Redis says to that.
-enum Claim {
-    /// The record that stands there, and the epoch of the copy that wrote it.
-    Found(String, u64),
-    Taken,
-    /// Its epoch.
-    LaterCopy(u64),
+/// What the session of a stream with checkpoints has beside.
+pub(crate) struct Resuming {
+    /// Where frames are noted.
+    pub ledger: Arc<Ledger>,
+    /// The last frames that an earlier life finished with; none for the first one.
+    pub tail: Vec<HandedOver>,
+    /// Told when another copy of the worker has taken over.
+    pub superseded: oneshot::Receiver<CheckpointError>,
 }
 
 /// One worker's checkpoint of one stream.
@@ -145,12 +129,16 @@ pub(crate) struct Store {
     epoch: u64,
     /// When this run began: of two copies the one that began last goes on, whichever claims last.
     began: Instant,
-    redis_from: Instant,
     journal: Option<Arc<Journal>>,
     /// A write that the disk has not done in time: until it is over, there is no other.
     hangs: Option<JoinHandle<Result<Option<u64>, JournalError>>>,
     /// Frames finished with in earlier lives.
     done_before: u64,
+    ledger: Arc<Ledger>,
+    /// Frames of the earlier life that are in the ledger too, and counted in `done_before`.
+    resumed: u64,
+    /// Tells the session that another copy has taken over.
+    superseded: oneshot::Sender<CheckpointError>,
 }
 
 impl Store {
@@ -158,7 +146,7 @@ impl Store {
     pub(crate) async fn open(
         settings: &CheckedConfig,
         rules: Checkpoints,
-    ) -> Result<(Self, Start, Vec<HandedOver>), CheckpointError> {
+    ) -> Result<(Self, Start, Resuming), CheckpointError> {
         let (journal, page) = match rules.journal.clone() {
             Some(folder) => {
                 let (journal, page) = in_journal(folder, settings).await?;
@@ -166,6 +154,7 @@ impl Store {
             }
             None => (None, None),
         };
+        let (ledger, (tell, superseded)) = (Arc::<Ledger>::default(), oneshot::channel());
         let mut store = Self {
             settings: settings.clone(),
             rules,
@@ -174,14 +163,14 @@ impl Store {
             before: String::new(),
             epoch: 0,
             began: Instant::now(),
-            redis_from: Instant::now(),
             journal,
             hangs: None,
             done_before: 0,
+            ledger: Arc::clone(&ledger),
+            resumed: 0,
+            superseded: tell,
         };
-        let known_epoch = page.as_ref().map_or(0, |page| page.epoch);
-        let read = store.read_at_start(known_epoch).await?;
-        let (found, known) = match (read, page) {
+        let (found, known) = match (store.read_at_start().await?, page) {
             (Ok((in_redis, written)), page) => {
                 // Where another copy has written since the journal was, what that did counts.
                 let page = page.filter(|page| page.epoch >= written).map(|page| page.checkpoint);
@@ -212,27 +201,32 @@ impl Store {
             time: frame.time,
             wall: Duration::from_micros(frame.wall_us),
         };
-        Ok((store, start, frames.into_iter().map(known).collect()))
+        let tail: Vec<HandedOver> = frames.into_iter().map(known).collect();
+        ledger.begin_with(tail.iter().copied());
+        store.resumed = ledger.done();
+        Ok((store, start, Resuming { ledger, tail, superseded }))
     }
 
     /// The record, and the epoch it was written under. The inner error is why Redis did not answer.
-    async fn read_at_start(
-        &mut self,
-        known: u64,
-    ) -> Result<Result<(Option<Checkpoint>, u64), String>, CheckpointError> {
-        if self.settings.redis.is_none() {
-            return Ok(Err("no Redis is configured".to_owned()));
-        }
+    async fn read_at_start(&mut self) -> Result<Result<(Option<Checkpoint>, u64), String>, CheckpointError> {
+        let Some(redis) = &self.settings.redis else { return Ok(Err("no Redis is configured".to_owned())) };
         let until = Instant::now() + CLAIM_WITHIN;
         loop {
-            let why = match self.claim(known, Ask::Look).await {
-                Ok(Claim::Found(record, written)) => return Ok(Ok((self.checked(&record)?, written))),
-                Ok(Claim::LaterCopy(_) | Claim::Taken) => "its answer is for another question".to_owned(),
-                Err(RedisProblem::Odd(answer)) if answer.first().is_some_and(|word| word == "damaged") => {
-                    let why = InvalidCheckpoint::Damaged(answer.get(1).cloned().unwrap_or_default());
+            let answer = self.claim(redis, "look").await;
+            let why = match answer.as_deref() {
+                Ok(answer @ [word, record, written, holder]) if word == "found" => {
+                    self.before.clone_from(holder);
+                    match written.parse() {
+                        Ok(written) => return Ok(Ok((self.checked(record)?, written))),
+                        Err(_) => odd(answer),
+                    }
+                }
+                Ok([word, what]) if word == "damaged" => {
+                    let why = InvalidCheckpoint::Damaged(what.clone());
                     return Err(CheckpointError::Invalid { place: self.key.clone(), why });
                 }
-                Err(problem) => problem.to_string(),
+                Ok(answer) => odd(answer),
+                Err(why) => why.clone(),
             };
             if Instant::now() >= until {
                 return Ok(Err(format!("Redis is away: {why}")));
@@ -265,64 +259,46 @@ impl Store {
         }
     }
 
-    async fn claim(&mut self, known: u64, ask: Ask) -> Result<Claim, RedisProblem> {
+    /// What `claim.lua` answers. To `look` changes nothing; `late` takes the checkpoint, unless a copy has it that began after this one.
+    async fn claim(&self, redis: &SharedRedis, how: &str) -> Result<Vec<String>, String> {
+        let known = self.journal.as_ref().map_or(0, |journal| journal.epoch());
         let script = redis::Script::new(include_str!("claim.lua"));
         let mut call = script.prepare_invoke();
-        let how = match ask {
-            Ask::Look => "look",
-            Ask::Take => "late",
-        };
         call.key(&self.key).arg(&self.holder).arg(known).arg(millis(self.began.elapsed())).arg(how);
         call.arg(millis(CHECKPOINT_KEPT)).arg(&self.before);
-        let answer = self.run_script(&call).await?;
-        match &answer[..] {
-            [word, record, written, holder] if word == "found" => {
-                self.before.clone_from(holder);
-                let written = written.parse().map_err(|_| RedisProblem::Odd(answer.clone()))?;
-                Ok(Claim::Found(record.clone(), written))
-            }
-            [word, epoch, _, _] if word == "claimed" => {
-                self.epoch = epoch.parse().map_err(|_| RedisProblem::Odd(answer.clone()))?;
-                Ok(Claim::Taken)
-            }
-            [word, epoch] if word == "later" => Ok(Claim::LaterCopy(epoch.parse().unwrap_or(u64::MAX))),
-            _ => Err(RedisProblem::Odd(answer)),
-        }
+        redis.run(&call).await
     }
 
     /// Claims the checkpoint, where that is not done. `Some` when another copy has it: its epoch.
-    async fn take(&mut self) -> Result<Option<u64>, RedisProblem> {
-        if self.epoch != 0 || self.settings.redis.is_none() {
-            return Ok(None);
-        }
-        let known = self.journal.as_ref().map_or(0, |journal| journal.epoch());
-        match self.claim(known, Ask::Take).await? {
-            Claim::LaterCopy(epoch) => Ok(Some(epoch)),
-            Claim::Taken | Claim::Found(..) => Ok(None),
+    async fn take(&mut self) -> Result<Option<u64>, String> {
+        let Some(redis) = self.settings.redis.as_ref().filter(|_| self.epoch == 0) else { return Ok(None) };
+        let answer = self.claim(redis, "late").await?;
+        match &answer[..] {
+            [word, epoch, _, _] if word == "claimed" => {
+                self.epoch = epoch.parse().map_err(|_| odd(&answer))?;
+                Ok(None)
+            }
+            [word, epoch] if word == "later" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
+            _ => Err(odd(&answer)),
         }
     }
 
     /// `Some` when another copy has taken over: its epoch.
-    async fn write(&mut self, record: &str) -> Result<Option<u64>, RedisProblem> {
+    async fn write(&mut self, record: &str) -> Result<Option<u64>, String> {
         // Redis may have been away until now.
         if let Some(epoch) = self.take().await? {
             return Ok(Some(epoch));
         }
+        let redis = self.settings.redis.as_ref().ok_or("no Redis is configured")?;
         let script = redis::Script::new(include_str!("write.lua"));
         let mut call = script.prepare_invoke();
         call.key(&self.key).arg(&self.holder).arg(self.epoch).arg(record).arg(millis(CHECKPOINT_KEPT));
         call.arg(millis(self.began.elapsed()));
-        let answer = self.run_script(&call).await?;
-        match &answer[..] {
+        match &redis.run(&call).await?[..] {
             [word] if word == "written" => Ok(None),
             [word, epoch, _] if word == "superseded" => Ok(Some(epoch.parse().unwrap_or(u64::MAX))),
-            _ => Err(RedisProblem::Odd(answer)),
+            answer => Err(odd(answer)),
         }
-    }
-
-    async fn run_script(&self, call: &ScriptInvocation<'_>) -> Result<Vec<String>, RedisProblem> {
-        let redis = self.settings.redis.as_ref().ok_or_else(|| RedisProblem::Odd(Vec::new()))?;
-        redis.run(call).await.map_err(RedisProblem::Away)
     }
 
     fn checkpoint(&self, track: &Track, done: u64, frames: &[HandedOver]) -> Checkpoint {
@@ -343,47 +319,38 @@ impl Store {
         }
     }
 
-    /// Writes checkpoints until the ledger's owner says stop, then a last one. `superseded` is told once.
-    pub(crate) async fn run(
-        mut self,
-        ledger: Arc<Ledger>,
-        track: oneshot::Receiver<Track>,
-        resumed: u64,
-        superseded: oneshot::Sender<CheckpointError>,
-        mut stop: watch::Receiver<bool>,
-    ) {
-        let Ok(track) = track.await else { return };
+    /// Writes checkpoints of this track until the sender of `stop` is dropped, then a last one.
+    pub(crate) async fn run(mut self, track: Track, stop: watch::Receiver<()>) {
+        if let Err(error) = self.keep(&track, stop).await {
+            let _ = self.superseded.send(error);
+        }
+    }
+
+    /// The error is that another copy has taken over.
+    async fn keep(&mut self, track: &Track, mut stop: watch::Receiver<()>) -> Result<(), CheckpointError> {
         // So that the copy before ends now, and not with the first frame that is finished with here.
         if let Ok(Some(epoch)) = self.take().await {
-            let _ = superseded.send(self.superseded_by(epoch, self.epoch));
-            return;
+            return Err(self.superseded_by(epoch, self.epoch));
         }
-        // Frames of the earlier life are in the ledger too, and counted in `done_before`.
-        let (mut noted, mut written) = (resumed, resumed);
+        let (mut noted, mut written) = (self.resumed, self.resumed);
         let mut record: Option<String> = None;
-        let (mut last, mut looked) = (Instant::now(), Instant::now());
+        let (mut last, mut looked, mut redis_from) = (Instant::now(), Instant::now(), Instant::now());
         let has_redis = self.settings.redis.is_some();
         let mut complained = false;
         loop {
-            // Its owner says so, or is gone.
-            let stopping = *stop.borrow() || stop.has_changed().is_err();
-            let done = ledger.done();
+            let stopping = stop.has_changed().is_err();
+            let done = self.ledger.done();
             let due = done - noted >= self.rules.every_frames || last.elapsed() >= self.rules.every || stopping;
             if done > noted && due {
-                let frames = ledger.up_to(done);
+                let frames = self.ledger.up_to(done);
                 last = Instant::now();
                 noted = done;
                 if frames.is_empty() {
                     tracing::warn!("a frame was finished with so late that it can be no checkpoint");
                 } else {
-                    let checkpoint = self.checkpoint(&track, self.done_before + (done - resumed), &frames);
-                    record = match self.journal(checkpoint).await {
-                        Ok(record) => record,
-                        Err(error) => {
-                            let _ = superseded.send(error);
-                            return;
-                        }
-                    };
+                    let checkpoint = self.checkpoint(track, self.done_before + (done - self.resumed), &frames);
+                    record = serde_json::to_string(&checkpoint).ok();
+                    self.journal(checkpoint).await?;
                 }
             }
             let look = looked.elapsed() >= LOOK_EVERY;
@@ -393,14 +360,13 @@ impl Store {
                 // A disk that hangs tells of nobody.
                 let later = tokio::task::spawn_blocking(move || journal.later_copy());
                 if let Ok(Ok(Some(later))) = tokio::time::timeout(JOURNAL_WITHIN, later).await {
-                    let _ = superseded.send(self.superseded_by(later, began));
-                    return;
+                    return Err(self.superseded_by(later, began));
                 }
             }
             // The last one is tried whenever the one before failed.
-            let may = has_redis && (Instant::now() >= self.redis_from || stopping);
+            let may = has_redis && (Instant::now() >= redis_from || stopping);
             if let Some(text) = record.as_ref().filter(|_| (noted > written || look) && may) {
-                match self.write(&text.clone()).await {
+                match self.write(text).await {
                     Ok(None) => {
                         written = noted;
                         looked = Instant::now();
@@ -409,23 +375,22 @@ impl Store {
                         }
                     }
                     Ok(Some(epoch)) => {
-                        let _ = superseded.send(self.superseded_by(epoch, self.epoch));
-                        return;
+                        return Err(self.superseded_by(epoch, self.epoch));
                     }
                     Err(problem) => {
                         if !std::mem::replace(&mut complained, true) || stopping {
                             self.complain(&problem, stopping);
                         }
-                        self.redis_from = Instant::now() + RETRY;
+                        redis_from = Instant::now() + RETRY;
                     }
                 }
             }
             if stopping {
-                return;
+                return Ok(());
             }
             tokio::select! {
-                () = ledger.changed.notified(), if ledger.done() - noted < self.rules.every_frames => {}
-                _ = stop.wait_for(|stop| *stop) => {}
+                () = self.ledger.changed.notified(), if self.ledger.done() - noted < self.rules.every_frames => {}
+                _ = stop.changed() => {}
                 () = tokio::time::sleep(self.rules.every.min(RETRY)) => {}
             }
         }
@@ -436,7 +401,7 @@ impl Store {
         CheckpointError::Superseded { worker, stream, epoch, own }
     }
 
-    fn complain(&self, problem: &RedisProblem, at_the_end: bool) {
+    fn complain(&self, problem: &str, at_the_end: bool) {
         let (worker, stream) = (&self.settings.worker, &self.settings.stream);
         match (at_the_end, self.journal.is_some()) {
             (false, true) => tracing::warn!(%worker, %stream, %problem, "Redis takes no checkpoint; the journal does"),
@@ -453,16 +418,15 @@ impl Store {
         }
     }
 
-    /// On disk first, unless the disk hangs; the text for Redis. Written on a thread of its own, since a slow disk would
+    /// On disk first, unless the disk hangs. Written on a thread of its own, since a slow disk would
     /// hold up all streams of this one.
-    async fn journal(&mut self, checkpoint: Checkpoint) -> Result<Option<String>, CheckpointError> {
-        let text = serde_json::to_string(&checkpoint).ok();
-        let Some(journal) = self.journal.clone() else { return Ok(text) };
+    async fn journal(&mut self, checkpoint: Checkpoint) -> Result<(), CheckpointError> {
+        let Some(journal) = self.journal.clone() else { return Ok(()) };
         if self.hangs.take_if(|write| write.is_finished()).is_some() {
             tracing::info!("the journal's disk takes writes again");
         }
         if self.hangs.is_some() {
-            return Ok(text);
+            return Ok(());
         }
         let (page, began) = (Page { epoch: self.epoch, checkpoint }, journal.began());
         let mut write = tokio::task::spawn_blocking(move || journal.write(&page));
@@ -477,7 +441,7 @@ impl Store {
                 self.hangs = Some(write);
             }
         }
-        Ok(text)
+        Ok(())
     }
 }
 
@@ -490,6 +454,10 @@ async fn in_journal(folder: PathBuf, settings: &CheckedConfig) -> Result<(Journa
         Ok((journal, page))
     });
     opened.await.unwrap_or_else(|error| Err(JournalError::Io { path, doing: "read", source: error.into() }))
+}
+
+fn odd(answer: &[String]) -> String {
+    format!("an answer that makes no sense: {answer:?}")
 }
 
 /// The one that is further.

@@ -13,19 +13,17 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Sleep;
 
 use crate::assembly::Assembly;
-use crate::checkpoint::CheckpointError;
+use crate::checkpoint::{CheckpointError, Resuming};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::following::Follow;
 use crate::frame::{Item, Track};
 use crate::lag::{self, Lag};
-use crate::ledger::Ledger;
 use crate::leg::{Leg, LegError, LegItem};
 use crate::leg_change::{Action, Input, Limits, State, Target};
 use crate::outage::Outage;
 use crate::playback;
 use crate::redundancy::{LegChanges, Places, Spread};
 use crate::replay::Replay;
-use crate::resume::HandedOver;
 use crate::running::{Running, next_item};
 use crate::{Error, Status};
 
@@ -57,16 +55,6 @@ pub(crate) struct Outlets {
     pub ready: oneshot::Sender<Result<Vec<Track>, Error>>,
     /// The tracks are told as soon as a leg plays.
     pub without_packets: bool,
-}
-
-/// What a stream with checkpoints has beside.
-pub(crate) struct Resuming {
-    /// Where frames are noted.
-    pub ledger: Arc<Ledger>,
-    /// The last frames that an earlier life finished with; none for the first one.
-    pub tail: Vec<HandedOver>,
-    /// Told when another copy of the worker has taken over.
-    pub superseded: oneshot::Receiver<CheckpointError>,
 }
 
 type Opened = (LegId, Result<(Leg, Vec<Track>), LegError>);

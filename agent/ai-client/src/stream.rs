@@ -1,7 +1,6 @@
 //! The application's handle.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,9 +14,9 @@ use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::{Item, Track};
 use crate::items::{Items, Shelf};
 use crate::lag::Lag;
-use crate::ledger::{Entry, Ledger};
+use crate::ledger::Entry;
 use crate::leg_change::State;
-use crate::session::{Outlets, Resuming, Session};
+use crate::session::{Outlets, Session};
 use crate::uplink::Figures;
 use crate::{access, agent, sharing, spawn, uplink};
 
@@ -118,7 +117,8 @@ struct Writing {
     explicit: bool,
     /// The frame given last.
     given: Option<Entry>,
-    stop: watch::Sender<bool>,
+    /// When it is dropped, the last checkpoint is written.
+    stop: watch::Sender<()>,
     task: JoinHandle<()>,
 }
 
@@ -151,9 +151,12 @@ impl Stream {
         }
         let http = agent::http_client(&settings.given.trust).map_err(Error::Http)?;
         let names = (settings.worker.to_string(), settings.stream.to_string());
-        let opening = match settings.given.checkpoints.clone() {
-            Some(rules) => Some((rules.explicit, Store::open(&settings, rules).await?)),
-            None => None,
+        let (store, start, resuming) = match &settings.given.checkpoints {
+            Some(rules) => {
+                let (store, start, resuming) = Store::open(&settings, rules.clone()).await?;
+                (Some(store), start, Some(resuming))
+            }
+            None => (None, Start::Live, None),
         };
         let (to_app, items) = mpsc::channel(settings.given.buffer);
         let (to_uplink, reports) = mpsc::channel(QUEUE);
@@ -168,29 +171,16 @@ impl Stream {
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
         let outlets =
             Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
-        let (mut start, mut resuming, mut checkpoints, mut track) = (Start::Live, None, None, None);
-        if let Some((explicit, (store, begun, tail))) = opening {
-            let ledger = Arc::new(Ledger::default());
-            ledger.begin_with(tail.iter().copied());
-            let (tell, superseded) = oneshot::channel();
-            let (tell_track, told_track) = oneshot::channel();
-            let (stop, stopped) = watch::channel(false);
-            let task = store.run(Arc::clone(&ledger), told_track, tail.len() as u64, tell, stopped);
-            checkpoints = Some(Writing { explicit, given: None, stop, task: spawn(task) });
-            (start, track) = (begun, Some(tell_track));
-            resuming = Some(Resuming { ledger, tail, superseded });
-        }
         spawn(access::check(settings.clone(), http.clone()));
         let session = Session::new(settings.clone(), http.clone(), outlets, resuming);
         let session = spawn(session.run(events, stopped));
         let tracks = access::opened(&settings, &http, opened).await?;
-        if let Some(tell) = track {
-            let watched = tracks.iter().find(|track| track.media == "video").or(tracks.first());
-            if let Some(track) = watched {
-                // Its task has ended early only where another copy took over already.
-                drop(tell.send(track.clone()));
-            }
-        }
+        let watched = tracks.iter().find(|track| track.media == "video").or(tracks.first());
+        let checkpoints = store.zip(watched.cloned()).map(|(store, track)| {
+            let explicit = settings.given.checkpoints.as_ref().is_some_and(|rules| rules.explicit);
+            let (stop, stopped) = watch::channel(());
+            Writing { explicit, given: None, stop, task: spawn(store.run(track, stopped)) }
+        });
         let items = match settings.given.latest {
             Some(latest) => Items::Newest(Shelf::start(latest, &tracks, items, to_lag)),
             None => Items::Every(items),
@@ -308,7 +298,7 @@ impl Stream {
         self.items.close();
         self.finish_given();
         if let Some(Writing { stop, mut task, .. }) = self.checkpoints.take() {
-            stop.send_replace(true);
+            drop(stop);
             if tokio::time::timeout(LAST_REPORTS, &mut task).await.is_err() {
                 tracing::warn!("the last checkpoint could not be written");
                 task.abort();
