@@ -35,14 +35,8 @@ impl Follow {
         Some(Target::Node { node: owner.node, rtsp: owner.rtsp })
     }
 
-    /// Waits for another owner; never, when none is followed, or nobody says so any more. Cancel-safe.
-    pub(crate) async fn changed(follow: &mut Option<Self>) {
-        let changed = match follow {
-            Some(follow) => follow.owner.changed().await.is_ok(),
-            None => false,
-        };
-        if !changed {
-            std::future::pending().await
-        }
+    /// Waits for another owner; `None` when none is followed, or nobody says so any more. Cancel-safe.
+    pub(crate) async fn changed(follow: &mut Option<Self>) -> Option<()> {
+        follow.as_mut()?.owner.changed().await.ok()
     }
 }

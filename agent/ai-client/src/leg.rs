@@ -121,12 +121,6 @@ pub(crate) struct Leg {
     repeats: u32,
 }
 
-impl std::fmt::Debug for Leg {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leg").field("tracks", &self.tracks).finish_non_exhaustive()
-    }
-}
-
 /// `rtsp://host:port/STREAM?worker=ID&leg=UUID`: the agents find worker and leg in the query of the session list.
 pub(crate) fn leg_url(base: &Url, stream: &StreamName, worker: &WorkerId, leg: &LegId) -> Url {
     let mut url = base.clone();

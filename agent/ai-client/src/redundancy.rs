@@ -71,14 +71,11 @@ impl Spread {
         self.rest.send_if_modified(|last| std::mem::replace(last, rest) != rest);
     }
 
-    /// The next look; never without one. Cancel-safe.
-    pub(crate) async fn next(spread: &mut Option<Self>) -> Arc<Places> {
-        let Some(spread) = spread else { return std::future::pending().await };
-        if spread.places.changed().await.is_err() {
-            // Its task ends with this value only.
-            return std::future::pending().await;
-        }
-        spread.places.borrow_and_update().clone()
+    /// The next look; `None` without one. Cancel-safe.
+    pub(crate) async fn next(spread: &mut Option<Self>) -> Option<Arc<Places>> {
+        let places = &mut spread.as_mut()?.places;
+        places.changed().await.ok()?;
+        Some(places.borrow_and_update().clone())
     }
 }
 

@@ -79,15 +79,9 @@ impl Replay {
         }
     }
 
-    /// The next of the recording; never, while none is read. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Event {
-        match &mut self.reading {
-            Some(reading) => match reading.next().await {
-                Some(event) => event,
-                None => std::future::pending().await,
-            },
-            None => std::future::pending().await,
-        }
+    /// The next of the recording; `None` while none is read. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<Event> {
+        self.reading.as_mut()?.next().await
     }
 
     pub(crate) fn apply(&mut self, now: Duration, event: Event, assembly: &mut Assembly) {

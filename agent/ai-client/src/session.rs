@@ -30,7 +30,7 @@ use crate::{Error, Status};
 mod legs;
 mod telling;
 
-use telling::{How, Moved};
+use telling::Moved;
 
 /// The stitch's time rules want to be asked some ten times a second.
 const TICK: Duration = Duration::from_millis(100);
@@ -178,15 +178,11 @@ impl Session {
                 Step::Sent => {}
                 Step::Packet(index, item) => self.packets(index, item),
                 Step::Recording(event) => self.recording(event),
-                Step::Places(places) => {
-                    let now = self.now();
-                    self.leg_changes.spread(now, &places, &self.settings);
-                }
+                Step::Places(places) => self.leg_changes.spread(self.now(), &places, &self.settings),
                 Step::Owner => {
-                    let now = self.now();
                     if let Some(target) = self.settings.given.follow.as_ref().and_then(Follow::target) {
                         tracing::info!(stream = %self.settings.stream, %target, "the stream is there now");
-                        self.leg_changes.follow(now, target);
+                        self.leg_changes.follow(self.now(), target);
                     }
                 }
                 Step::Superseded(error) => {
@@ -218,9 +214,9 @@ impl Session {
         let step = tokio::select! {
             biased;
             _ = &mut *stop => Step::Stop,
-            error = superseded(&mut self.resuming) => Step::Superseded(error),
-            places = Spread::next(&mut self.spread) => Step::Places(places),
-            () = Follow::changed(&mut self.settings.given.follow) => Step::Owner,
+            Some(error) = superseded(&mut self.resuming) => Step::Superseded(error),
+            Some(places) = Spread::next(&mut self.spread) => Step::Places(places),
+            Some(()) = Follow::changed(&mut self.settings.given.follow) => Step::Owner,
             Some(event) = events.recv() => Step::Event(event),
             Some(done) = self.opening.join_next(), if !self.opening.is_empty() => match done {
                 Ok(opened) => Step::Opened(opened),
@@ -235,7 +231,7 @@ impl Session {
                 }
                 _ => Step::Stop,
             },
-            event = self.replay.next(), if may_replay => Step::Recording(event),
+            Some(event) = self.replay.next(), if may_replay => Step::Recording(event),
             (index, item) = next_item(&mut self.legs), if may_read => Step::Packet(index, item),
         };
         if let (Some(item), Some(assembly)) = (waiting, self.assembly.as_mut()) {
@@ -258,8 +254,7 @@ impl Session {
     }
 
     fn apply(&mut self, input: Input<'_>) {
-        let now = self.now();
-        self.leg_changes.apply(now, input);
+        self.leg_changes.apply(self.now(), input);
     }
 
     /// Hands over what there is room for, and carries out what was decided, until nothing new comes of it.
@@ -307,11 +302,7 @@ impl Session {
                 let counters = self.assembly.as_ref().map(Assembly::counters);
                 self.report(WorkerReport::Acknowledged { drain, worker: self.settings.worker.clone(), leg, counters });
             }
-            Action::Moved { drain, leg, new_leg, to } => {
-                self.has_moved(drain, leg, new_leg, How::MakeBeforeBreak { to });
-            }
-            Action::Returned { drain, leg, new_leg } => self.has_moved(drain, leg, new_leg, How::CameraCameBack),
-            Action::Replaced => self.has_replaced(),
+            Action::Moved { .. } | Action::Returned { .. } | Action::Replaced => self.has_moved(action),
             Action::Failed { drain, leg, why } => {
                 tracing::warn!(%drain, %leg, why, "no other node would take this leg; it stays");
                 self.report(WorkerReport::Failed { drain, worker: self.settings.worker.clone(), leg, why });
@@ -387,15 +378,10 @@ fn fresh_leg_id() -> LegId {
     LegId::new(id.to_string()).expect("a UUID is a valid leg id")
 }
 
-/// Never, when there is nothing to be superseded, or nobody to say so any more.
-async fn superseded(resuming: &mut Option<Resuming>) -> CheckpointError {
-    match resuming {
-        Some(resuming) if !resuming.superseded.is_terminated() => match (&mut resuming.superseded).await {
-            Ok(error) => error,
-            Err(_) => std::future::pending().await,
-        },
-        _ => std::future::pending().await,
-    }
+/// `None` when there is nothing to be superseded, or nobody to say so any more.
+async fn superseded(resuming: &mut Option<Resuming>) -> Option<CheckpointError> {
+    let resuming = resuming.as_mut().filter(|resuming| !resuming.superseded.is_terminated())?;
+    (&mut resuming.superseded).await.ok()
 }
 
 #[cfg(test)]

@@ -332,14 +332,14 @@ async fn of_a_camera_that_is_off_the_recording_is_asked_seldom_and_at_once_when_
     while off.elapsed() < Duration::from_secs(3_600) {
         replay.tend(off.elapsed(), &mut assembly);
         let event = replay.next().await;
-        replay.apply(off.elapsed(), event, &mut assembly);
+        replay.apply(off.elapsed(), event.expect("it is read"), &mut assembly);
         asked += 1;
     }
     assert!((360..400).contains(&asked), "asked {asked} times in an hour");
     push_frames(&mut assembly, leg, 35..60);
     let back = tokio::time::Instant::now();
     replay.tend(off.elapsed(), &mut assembly);
-    replay.next().await;
+    replay.next().await.expect("it is read");
     assert!(back.elapsed() < ms(500), "asked after {:?}", back.elapsed());
 }
 
@@ -355,6 +355,6 @@ async fn a_recording_is_asked_again_once_all_that_it_gave_was_taken() {
     );
     let early = tokio::time::timeout(Duration::from_secs(60), replay.next()).await;
     assert!(early.is_err(), "{early:?}");
-    replay.apply(ms(0), end, &mut assembly);
-    replay.next().await;
+    replay.apply(ms(0), end.expect("it is read"), &mut assembly);
+    replay.next().await.expect("it is read");
 }

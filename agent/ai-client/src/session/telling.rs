@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{DrainId, LegId, NodeId, WorkerReport};
+use mtxfleet_wire::{NodeId, WorkerReport};
 
 use super::Session;
 use crate::Status;
 use crate::assembly::Assembly;
-use crate::leg_change::State;
+use crate::clock::millis;
+use crate::leg_change::{Action, State};
 use crate::outage::News;
 
 /// A report waits this long for the first frame after the handover, whose lateness belongs to it.
@@ -18,78 +19,52 @@ const FRAME_AFTER_RETURN: Duration = Duration::from_secs(20);
 
 /// A handover that is done but for its first frame.
 pub(super) struct Moved {
-    /// For the drain that wants to know; `None` where a lost leg was replaced.
-    told: Option<Told>,
+    /// [`Action::Moved`] or [`Action::Returned`], for a drain that wants to know; [`Action::Replaced`] where a lost leg was.
+    how: Action,
     at: Duration,
     frames: u64,
 }
 
-struct Told {
-    drain: DrainId,
-    leg: LegId,
-    new_leg: LegId,
-    how: How,
-}
-
-pub(super) enum How {
-    MakeBeforeBreak {
-        to: Option<NodeId>,
-    },
-    /// The leg ended with its camera's connection.
-    CameraCameBack,
-}
-
 impl Session {
-    pub(super) fn has_moved(&mut self, drain: DrainId, leg: LegId, new_leg: LegId, how: How) {
-        self.moved = Some(self.handed_over(Some(Told { drain, leg, new_leg, how })));
-    }
-
-    pub(super) fn has_replaced(&mut self) {
-        // A drain that waits to hear of the leg before it still hears.
-        if self.moved.is_none() {
-            self.moved = Some(self.handed_over(None));
+    pub(super) fn has_moved(&mut self, how: Action) {
+        // A drain that waits to hear of the leg before one that was replaced still hears.
+        if how != Action::Replaced || self.moved.is_none() {
+            let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
+            self.moved = Some(Moved { how, at: self.now(), frames });
         }
-    }
-
-    fn handed_over(&self, told: Option<Told>) -> Moved {
-        let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
-        Moved { told, at: self.now(), frames }
     }
 
     pub(super) fn report_move(&mut self) {
         let (now, frames) = (self.now(), self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames));
         let filling = self.assembly.as_ref().is_some_and(Assembly::is_filling);
         let done = |moved: &mut Moved| {
-            let (longest, filling) = match moved.told.as_ref().map(|told| &told.how) {
-                Some(How::MakeBeforeBreak { .. }) => (FRAME_AFTER_MOVE, false),
+            let (longest, filling) = match moved.how {
+                Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
                 // It goes on with a keyframe, and a recording may have what came before that.
-                Some(How::CameraCameBack) => (FRAME_AFTER_RETURN, filling),
-                None => (Duration::MAX, filling),
+                Action::Returned { .. } => (FRAME_AFTER_RETURN, filling),
+                _ => (Duration::MAX, filling),
             };
             (frames > moved.frames && !filling) || now.saturating_sub(moved.at) >= longest
         };
-        let Some(Moved { told, .. }) = self.moved.take_if(done) else { return };
+        let Some(Moved { how, .. }) = self.moved.take_if(done) else { return };
         let Some(assembly) = &mut self.assembly else { return };
         let (missing, interval) = assembly.missing();
         assembly.count_missed();
         let (pause, counters) = (assembly.extra_pause(), assembly.counters());
         self.last_pause = Some(pause);
-        let Some(Told { drain, leg, new_leg, how }) = told else {
-            return tracing::info!(?pause, "another leg has taken the place of the one that was lost");
-        };
-        let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         let worker = self.settings.worker.clone();
         self.report(match how {
-            How::MakeBeforeBreak { to } => {
+            Action::Moved { drain, leg, new_leg, to } => {
                 tracing::info!(%drain, %leg, %new_leg, to = to.as_ref().map(NodeId::as_str), ?pause, "moved");
-                WorkerReport::Moved { drain, worker, leg, new_leg, to, extra_pause_ms: pause_ms, counters }
+                WorkerReport::Moved { drain, worker, leg, new_leg, to, extra_pause_ms: millis(pause), counters }
             }
-            How::CameraCameBack => {
+            Action::Returned { drain, leg, new_leg } => {
                 tracing::info!(%drain, %leg, %new_leg, ?missing, "the camera publishes elsewhere now");
                 let frame_interval_us = u64::try_from(interval.as_micros()).unwrap_or(0);
-                let missing_ms = u64::try_from(missing.as_millis()).unwrap_or(u64::MAX);
+                let missing_ms = millis(missing);
                 WorkerReport::Returned { drain, worker, leg, new_leg, missing_ms, frame_interval_us, counters }
             }
+            _ => return tracing::info!(?pause, "another leg has taken the place of the one that was lost"),
         });
     }
 
@@ -103,7 +78,7 @@ impl Session {
                 tracing::warn!(%stream, why, "no frames come any more; it tries to come back");
             }
             Some(News::Ends { away }) => {
-                let away = Duration::from_millis(away.as_millis() as u64);
+                let away = Duration::from_millis(millis(away));
                 tracing::warn!(%stream, ?away, "frames come again");
             }
             None => {}
