@@ -73,16 +73,9 @@ impl Segment {
 
     fn parse(body: &[u8]) -> Option<Self> {
         // Behind version and flags.
-        let (run, rest) = body.get(4..)?.split_first_chunk::<16>()?;
-        let (number, rest) = rest.split_first_chunk()?;
-        let (dts, rest) = rest.split_first_chunk()?;
-        let (ntp, _) = rest.split_first_chunk()?;
-        Some(Self {
-            run: run.iter().map(|byte| format!("{byte:02x}")).collect(),
-            number: u64::from_be_bytes(*number),
-            dts: i64::from_be_bytes(*dts),
-            ntp: i64::from_be_bytes(*ntp),
-        })
+        let mut body = body.get(4..44)?;
+        let run = format!("{:032x}", body.get_u128());
+        Some(Self { run, number: body.get_u64(), dts: body.get_i64(), ntp: body.get_i64() })
     }
 }
 

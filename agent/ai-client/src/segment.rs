@@ -40,21 +40,20 @@ impl Head {
     pub fn parse(beginning: &[u8]) -> Option<Self> {
         let mut parser = Parser::default();
         // What follows the description may be damaged.
-        let _ = parser.push(beginning.get(..length(beginning)?)?);
+        let _ = parser.push(beginning.get(..end_of(beginning, b"moov")?)?);
         let segment = parser.segment()?;
         let start = UnixMillis(u64::try_from(segment.ntp / 1_000_000).ok()?);
         Some(Self { run: segment.run.clone(), number: segment.number, start, length: parser.whole() })
     }
 }
 
-/// Up to the end of the `moov`.
-fn length(file: &[u8]) -> Option<usize> {
+/// Where the first box of this kind ends, which may be behind these bytes.
+fn end_of(boxes: &[u8], kind: &[u8; 4]) -> Option<usize> {
     let mut at = 0;
     loop {
-        let (size, rest) = file.get(at..)?.split_first_chunk()?;
-        let size = u32::from_be_bytes(*size) as usize;
-        at = at.checked_add(size).filter(|_| size >= 8)?;
-        if rest.starts_with(b"moov") {
+        let (size, rest) = boxes.get(at..)?.split_first_chunk()?;
+        at = at.checked_add(u32::from_be_bytes(*size).max(8) as usize)?;
+        if rest.starts_with(kind) {
             return Some(at);
         }
     }

@@ -6,6 +6,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use mtxfleet_wire::UnixMillis;
 
+use super::end_of;
 use crate::fmp4::Parser;
 
 const SECOND: i128 = 1_000_000_000;
@@ -100,15 +101,7 @@ impl Cut {
 
     /// The description of a file, or the next fragment: boxes up to the one that ends it.
     fn take_part(&mut self) -> Option<BytesMut> {
-        let last: &[u8] = if self.at == 0 { b"moov" } else { b"mdat" };
-        let mut length = 0;
-        loop {
-            let (size, rest) = self.raw.get(length..)?.split_first_chunk()?;
-            length += u32::from_be_bytes(*size).max(8) as usize;
-            if rest.starts_with(last) {
-                break;
-            }
-        }
+        let length = end_of(&self.raw, if self.at == 0 { b"moov" } else { b"mdat" })?;
         let part = (length <= self.raw.len()).then(|| self.raw.split_to(length))?;
         self.at += length as u64;
         Some(part)

@@ -12,7 +12,7 @@ fn segment(number: u64, dts: i64, ntp: i64) -> Vec<u8> {
     let numbers = [&number.to_be_bytes()[..], &dts.to_be_bytes(), &ntp.to_be_bytes()].concat();
     let boxed = |kind: &[u8; 4], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
     let own = boxed(b"udta", &boxed(b"mtxi", &[&[0; 4][..], &RUN, &numbers].concat()));
-    let end = length(FILE).expect("it has a moov");
+    let end = end_of(FILE, b"moov").expect("it has a moov");
     let begin = FILE[..end].windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
     let moov = boxed(b"moov", &[&FILE[begin + 8..end], &own].concat());
     [&FILE[..begin], &moov, &FILE[end..]].concat()
@@ -24,7 +24,7 @@ fn a_file_says_which_segment_it_is_whatever_its_name() {
     let head = Head::parse(&file).expect("it says so");
     assert_eq!((head.run, head.number), ("ab".repeat(16), 7));
     assert_eq!(head.start, UnixMillis(1_795_447_353_817));
-    assert_eq!(head.length, length(&file).expect("it has a moov") as u64);
+    assert_eq!(head.length, end_of(&file, b"moov").expect("it has a moov") as u64);
     let end = head.length as usize;
     for broken in [&[][..], &file[..end - 1], &FILE[..end.min(FILE.len())], &[0; 500], b"<html>no such thing</html>"] {
         assert_eq!(Head::parse(broken), None);
@@ -40,7 +40,7 @@ fn frames_are_listed_on_the_line_of_the_run_up_to_where_a_file_is_cut_off() {
     assert!(ticks.iter().all(|ticks| (0..200_000).contains(ticks)), "{ticks:?}");
     assert!(index.frames.iter().all(|frame| (1_000_000..1_002_500).contains(&frame.wall.0)));
     let parts: std::collections::BTreeSet<u64> = index.frames.iter().map(|frame| frame.at).collect();
-    assert_eq!((parts.len(), index.frames[0].at), (2, length(&file).expect("it has a moov") as u64));
+    assert_eq!((parts.len(), index.frames[0].at), (2, end_of(&file, b"moov").expect("it has a moov") as u64));
     let cut = Index::read(&file[..file.len() - 1000]).expect("a segment");
     assert_eq!(cut.frames, index.frames[..25]);
     assert!(Index::read(&[][..]).is_err() && Index::read(&[0; 999][..]).is_err());
@@ -66,7 +66,7 @@ impl Seek for Disk<'_> {
 /// The two fragments again and again, for 400 s from 1,000 s since 1970 on.
 fn long_segment() -> Vec<u8> {
     let mut file = segment(0, 0, 1_000_000_000_000);
-    let begin = length(&file).expect("it has a moov");
+    let begin = end_of(&file, b"moov").expect("it has a moov");
     let end = whole(&mut Cursor::new(&file), begin as u64).expect("no disk is asked") as usize;
     let two_seconds = file[begin..end].to_vec();
     file.truncate(begin);
@@ -87,7 +87,7 @@ fn long_segment() -> Vec<u8> {
 #[test]
 fn of_a_long_file_only_what_lies_around_a_time_is_read() {
     let file = long_segment();
-    let head = &file[..length(&file).expect("it has a moov")];
+    let head = &file[..end_of(&file, b"moov").expect("it has a moov")];
     let all = Index::read(&file[..]).expect("a segment").frames;
     assert_eq!(all.len(), 400 * 25);
     for (time, from, to) in
@@ -107,7 +107,7 @@ fn of_a_long_file_only_what_lies_around_a_time_is_read() {
 #[test]
 fn what_a_power_cut_leaves_behind_the_last_whole_fragment_is_not_handed_out() {
     let file = segment(0, 0, 0);
-    let head = length(&file).expect("it has a moov") as u64;
+    let head = end_of(&file, b"moov").expect("it has a moov") as u64;
     let second = Index::read(&file[..]).expect("a segment").frames[49].at;
     let whole_of = |file: &[u8], from| whole(&mut Cursor::new(file), from).expect("no disk is asked");
     // ffmpeg writes an index behind the fragments, which MediaMTX does not.
@@ -168,7 +168,7 @@ fn a_time_is_cut_out_of_several_segments_as_one_file_from_the_keyframe_before_it
 #[test]
 fn a_file_says_when_it_ends_also_one_that_was_cut_off() {
     let [file, _] = run();
-    let head = &file[..length(&file).expect("it has a moov")];
+    let head = &file[..end_of(&file, b"moov").expect("it has a moov")];
     let end_of = |file: &[u8]| end(&mut Cursor::new(file), head).map(|end| end.0);
     assert!((1_001_990..=1_002_200).contains(&end_of(&file).expect("it has frames")), "{:?}", end_of(&file));
     assert!((1_000_990..=1_001_200).contains(&end_of(&file[..file.len() - 1000]).expect("it has frames")));
@@ -185,7 +185,7 @@ fn renamed(mut file: Vec<u8>, old: &[u8; 4], nth: usize, new: &[u8; 4]) -> Vec<u
 #[test]
 fn what_has_no_picture_that_workers_read_ends_and_is_played_like_the_rest() {
     let [file, _] = run();
-    let head = length(&file).expect("it has a moov");
+    let head = end_of(&file, b"moov").expect("it has a moov");
     let played = |file: &[u8]| cut(&[file.to_vec()], 1_000_500, 1_009_000, 1000);
     // Another codec, and a last fragment of sound only.
     for (old, nth, new) in [(b"avc1", 0, b"mp4v"), (b"traf", 2, b"free")] {
