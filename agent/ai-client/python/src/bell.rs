@@ -4,7 +4,6 @@
 //! thread is woken in between, and the threads of the streams never ask for the GIL, so a program that computes holds up
 //! nobody's reading.
 
-use std::fmt;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::net::UnixStream;
@@ -95,11 +94,5 @@ impl Bell {
                 said.map(|()| true).map_err(|error| to_python(&error))
             }
         }
-    }
-}
-
-impl fmt::Debug for Bell {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bell").field("ear", &self.ear).finish_non_exhaustive()
     }
 }

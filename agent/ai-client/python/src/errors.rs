@@ -29,17 +29,6 @@ create_exception!(
     "Another copy of this worker reads the stream since: end this one, or give it a name of its own."
 );
 
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    let python = module.py();
-    module.add("StreamError", python.get_type::<StreamError>())?;
-    module.add("NotOpened", python.get_type::<NotOpened>())?;
-    module.add("Closed", python.get_type::<Closed>())?;
-    module.add("Gone", python.get_type::<Gone>())?;
-    module.add("TracksChanged", python.get_type::<TracksChanged>())?;
-    module.add("CheckpointError", python.get_type::<CheckpointError>())?;
-    module.add("Superseded", python.get_type::<Superseded>())
-}
-
 /// A configuration that is not valid is a `ValueError`, as in Python's own library.
 pub(crate) fn to_python(error: &Error) -> PyErr {
     let text = with_causes(error);

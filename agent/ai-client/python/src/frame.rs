@@ -248,15 +248,12 @@ impl Discontinuity {
 impl Discontinuity {
     pub(crate) fn new(gap: client::Discontinuity, tracks: &[client::Track]) -> Self {
         let client::Discontinuity { track, after, before, lost_packets, kind } = gap;
-        let lasted = tracks.get(track).and_then(|track| gap.lasted(track.clock_rate));
-        Self {
-            track,
-            after,
-            before,
-            lost_packets,
-            kind: self::kind(kind),
-            seconds: lasted.map(|time| time.as_secs_f64()),
-        }
+        let kind = match kind {
+            DiscontinuityKind::Lost => LOST,
+            DiscontinuityKind::UnprovenSwitch => UNPROVEN,
+        };
+        let seconds = tracks.get(track).and_then(|track| gap.lasted(track.clock_rate)).map(|time| time.as_secs_f64());
+        Self { track, after, before, lost_packets, kind, seconds }
     }
 
     pub(crate) const fn track(&self) -> usize {
@@ -363,11 +360,4 @@ fn codec(codec: Codec) -> &'static str {
 /// `None` before 1970, which is a camera's clock that was never set.
 fn seconds(time: SystemTime) -> Option<f64> {
     Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64())
-}
-
-fn kind(kind: DiscontinuityKind) -> &'static str {
-    match kind {
-        DiscontinuityKind::Lost => LOST,
-        DiscontinuityKind::UnprovenSwitch => UNPROVEN,
-    }
 }

@@ -12,21 +12,18 @@ mod options;
 mod runtime;
 mod stream;
 
-use pyo3::prelude::*;
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::{
+        bell::Bell,
+        errors::{CheckpointError, Closed, Gone, NotOpened, StreamError, Superseded, TracksChanged},
+        figures::{metrics_text, serve_metrics},
+        frame::{Discontinuity, Frame, Start, Track},
+        stream::{Source, close_all, published, wait_any},
+    };
 
-#[pymodule]
-fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    module.add_class::<stream::Source>()?;
-    module.add_class::<bell::Bell>()?;
-    module.add_class::<frame::Frame>()?;
-    module.add_class::<frame::Discontinuity>()?;
-    module.add_class::<frame::Track>()?;
-    module.add_class::<frame::Start>()?;
-    module.add_function(wrap_pyfunction!(figures::metrics_text, module)?)?;
-    module.add_function(wrap_pyfunction!(figures::serve_metrics, module)?)?;
-    module.add_function(wrap_pyfunction!(stream::close_all, module)?)?;
-    module.add_function(wrap_pyfunction!(stream::published, module)?)?;
-    module.add_function(wrap_pyfunction!(stream::wait_any, module)?)?;
-    errors::register(module)?;
-    module.add("__version__", env!("CARGO_PKG_VERSION"))
+    #[pymodule_export]
+    #[allow(non_upper_case_globals, reason = "Python's name for it")]
+    const __version__: &str = env!("CARGO_PKG_VERSION");
 }

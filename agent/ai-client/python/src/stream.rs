@@ -374,7 +374,7 @@ impl Shared {
                     let opened = opening.await.unwrap_or(Err(client::Error::Task));
                     *phase = Phase::Over;
                     let stream = opened?;
-                    figures::all().add(&stream);
+                    figures::ALL.add(&stream);
                     let (tracks, start) = (stream.tracks().to_vec(), stream.start().clone());
                     // Opened once only.
                     let _ = self.opened.set(Opened { tracks, start, status: stream.watch(), lag: stream.watch_lag() });
