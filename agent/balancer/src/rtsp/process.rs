@@ -130,8 +130,7 @@ impl Process {
         self.started = Some(Instant::now());
         let mut command = Command::new(&self.program);
         command.arg("balancer-rtsp").arg("--dir").arg(&self.dir).stdin(Stdio::piped()).process_group(0);
-        // Each keyframe frees what the next seconds need again: the allocator is to keep that for 10 s, not one.
-        let mut child = command.env("MIMALLOC_PURGE_DELAY", "10000").spawn()?;
+        let mut child = command.spawn()?;
         if let Some(mut input) = child.stdin.take() {
             input.write_all(serde_json::to_string(&self.settings)?.as_bytes()).await?;
         }
