@@ -9,8 +9,7 @@ from functools import cache
 from pathlib import Path
 
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-MANUAL = ("README.md", "docs/*.md")
-# In those pages that are not generated, as `wc -w` counts.
+# In all pages that are not generated, as `wc -w` counts.
 MOST_WORDS = 18_000
 PAGE = re.compile(r"\bdocs/[\w./-]+\.(?:md|toml|yml|json|acl|svg)\b")
 
@@ -74,7 +73,7 @@ def main() -> None:
     for file in tracked("*.rs", "*.sh", "*.py", "*.toml", "*.hcl", "*.yml", "*.yaml", "*.md", "Makefile"):
         names = set(PAGE.findall(file.read_text(errors="replace")))
         faults += [f"{file}: {name}: there is no such file" for name in sorted(names) if not Path(name).exists()]
-    texts = [page.read_text() for page in tracked(*MANUAL)]
+    texts = [page.read_text() for page in tracked("*.md")]
     words = sum(len(text.split()) for text in texts if not text.startswith("<!-- generated"))
     if words > MOST_WORDS:
         faults.append(f"the manual has {words} words, and {MOST_WORDS} are the most")

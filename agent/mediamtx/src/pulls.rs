@@ -6,7 +6,8 @@
 //! inventory said, and another one of that without the login. So the agent knows its own after any restart of either.
 //! **Nothing here touches a path without the mark.**
 //!
-//! Many at once are changed by [the file](PathsByFile) where the agent writes it.
+//! Many at once are changed by [the file](PathsByFile) where the agent writes it: the API takes a time that grows with the square of
+//! its paths (600 cameras on 2 cores, timed once by hand: 136 s, against 3.1 s).
 //!
 //! MediaMTX connects to the cameras by itself, tries unreachable ones again every 5 s, each apart from the others.
 

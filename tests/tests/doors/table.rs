@@ -94,14 +94,15 @@ fn table(heading: &str) -> Vec<Vec<&'static str>> {
     rows.enumerate().filter(|(number, _)| *number != 1).map(|(_, row)| row).collect()
 }
 
-/// Row, column, and whether there is a yes, from this column on.
-fn cells(table: &[Vec<&'static str>], from: usize) -> Vec<(&'static str, &'static str, bool)> {
-    let of_row = |row: &Vec<&'static str>| {
-        let name = row[0];
-        let cells = table[0].iter().zip(row.clone()).skip(from);
-        cells.map(move |(column, cell)| (name, *column, cell == "yes")).collect::<Vec<_>>()
-    };
-    table[1..].iter().flat_map(of_row).collect()
+/// For each row and each of `all`: the row's name, who it is, and whether the last column lets them in.
+fn cells(table: &[Vec<&'static str>], all: &[&'static str]) -> Vec<(&'static str, &'static str, bool)> {
+    let mut cells = Vec::new();
+    for row in &table[1..] {
+        let named: Vec<_> = row[row.len() - 1].split(", ").collect();
+        assert!(named == ["anybody"] || named.iter().all(|who| all.contains(who)), "who is that: {row:?}");
+        cells.extend(all.iter().map(|who| (row[0], *who, named == ["anybody"] || named.contains(who))));
+    }
+    cells
 }
 
 /// Where the rows are tried.
@@ -144,7 +145,7 @@ pub async fn every_door_opens(server: ServerBinary, lines: &str, doorman: Option
     let doors = Doors::build(server, lines, doorman).await.expect("a fleet");
     let lab = &doors.lab;
     let credentials = credentials(lab);
-    let mut cells = cells(&table("| door |"), 2);
+    let mut cells = cells(&table("| door |"), &credentials.keys().copied().collect::<Vec<_>>());
     assert!(cells.len() > 100, "the table was not found: {cells:?}");
     cells.retain(|(door, ..)| *door != DOORMAN || doorman.is_some());
     // Together: MediaMTX lets whoever showed a wrong password wait for some seconds.
@@ -350,7 +351,7 @@ async fn redis_opens_to_its_users(lab: &Lab) -> Result<()> {
     let at = redis.url().replace("redis://", "");
     let table = table("| in Redis |");
     ensure!(table.len() > 4, "the table was not found");
-    let cells = cells(&table, 1);
+    let cells = cells(&table, &["nobody", "agent", "worker", "reader"]);
     for &(what, user, may) in &cells {
         let key = |key: &str| format!("mtxfleet:{{{}}}:{key}", lab::CLUSTER);
         let command = match what {

@@ -269,7 +269,7 @@ kinds! {
     INVENTORIES_DIFFER = "inventories_differ", Warning, 30,
         "Nodes have different inventories: a camera may be pulled twice, or by nobody.",
         "on the node that has the right one: scp /etc/mtxfleet/cameras.toml root@NAME:/etc/mtxfleet/";
-    /// MediaMTX is older than 1.20, or has [settings that do not fit](../ref/cameras.md#settings-that-do-not-fit) a fleet. For
+    /// MediaMTX is older than 1.20, or has settings that do not fit a fleet; the verdict says what to write. For
     /// those that wait until nobody is connected: `mtxfleet apply`.
     MEDIAMTX_SETTINGS = "mediamtx_settings", Warning, 0,
         "Something in MediaMTX's own configuration does not go with a fleet, or waits until nobody is connected.",
