@@ -202,14 +202,18 @@ impl Held {
         let mut is_over = false;
         loop {
             self.keep_packets(self.publishing.now());
-            if matches!(self.read.first(), None | Some(b'$')) {
-                break;
-            }
-            let Some((message, length)) = parse(&self.read)? else { break };
-            self.read.advance(length);
-            if let Message::Request(request) = message {
-                is_over |= *request.method() == Method::Teardown;
-                self.answer(&request);
+            match self.read.first() {
+                None | Some(b'$') => break,
+                // Some clients send empty lines between messages.
+                Some(b'\r' | b'\n') => self.read.advance(1),
+                Some(_) => {
+                    let Some((message, length)) = parse(&self.read)? else { break };
+                    self.read.advance(length);
+                    if let Message::Request(request) = message {
+                        is_over |= *request.method() == Method::Teardown;
+                        self.answer(&request);
+                    }
+                }
             }
         }
         if self.read.capacity() - self.read.len() < READ {

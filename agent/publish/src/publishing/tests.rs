@@ -1,4 +1,4 @@
-//! Whole connections, with a node that answers all requests alike, and leaves after TEARDOWN.
+//! Whole connections, with a node that answers all requests alike, sends packets back, and leaves after TEARDOWN.
 
 use std::time::Duration;
 
@@ -29,8 +29,11 @@ async fn node(answer: &'static str) -> Node {
         while let Ok((mut camera, _)) = listener.accept().await {
             tokio::spawn(async move {
                 let mut read = BytesMut::new();
-                while let Ok(Some((message, _))) = next(&mut camera, &mut read).await {
-                    let Message::Request(request) = message else { continue };
+                while let Ok(Some((message, bytes))) = next(&mut camera, &mut read).await {
+                    let Message::Request(request) = message else {
+                        _ = camera.write_all(&bytes).await;
+                        continue;
+                    };
                     _ = camera.write_all(format!("RTSP/1.0 {answer}\r\n\r\n").as_bytes()).await;
                     if *request.method() == Method::Teardown {
                         return;
@@ -94,4 +97,16 @@ async fn a_camera_that_went_without_a_word_is_let_go() {
     tokio::time::pause();
     timeout(Duration::from_secs(60), served).await.expect("in time").unwrap();
     assert!(publishing.status().cameras.is_empty());
+}
+
+#[tokio::test]
+async fn a_packet_behind_an_empty_line_reaches_the_node() {
+    let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
+    for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+        ask(&mut camera, method).await;
+    }
+    camera.write_all(b"\r\n$\0\0\x01a$\0\0\x01b").await.unwrap();
+    let mut first = [0; 5];
+    timeout(Duration::from_secs(10), camera.read_exact(&mut first)).await.expect("in time").unwrap();
+    assert_eq!(&first, b"$\0\0\x01a");
 }
