@@ -50,9 +50,9 @@ pub struct Node {
     /// `http://host:port` of its agent.
     pub agent: String,
     pub state: NodeState,
-    /// Its server answered its agent, as far as was heard.
+    /// Its server was heard not to answer its agent. Of a node that is only known from before nobody has heard that.
     #[serde(skip)]
-    pub serves: bool,
+    pub is_down: bool,
     /// Answers since one in which its agent was alive.
     #[serde(skip)]
     silent: u32,
@@ -77,7 +77,7 @@ impl Node {
             ),
             agent: facts.http.clone(),
             state: load.state,
-            serves: load.server == ServerHealth::Up,
+            is_down: load.server != ServerHealth::Up,
             silent: if member.liveness == Liveness::Alive { 0 } else { AWAY_AFTER },
             missing: 0,
         })
@@ -91,9 +91,9 @@ impl Node {
         self.silent < AWAY_AFTER
     }
 
-    /// Whoever was asked last hears it.
-    pub const fn is_heard(&self) -> bool {
-        self.silent == 0
+    /// Whoever was asked last hears it. That one may be cut off itself: where the node's own agent `answers`, a second one has to miss it.
+    pub const fn is_heard(&self, answers: bool) -> bool {
+        self.silent == 0 || answers && self.silent == 1
     }
 
     /// To its RTSP server.
@@ -140,7 +140,7 @@ impl Fleet {
                 agent_check: address,
                 agent,
                 state,
-                serves: false,
+                is_down: false,
                 silent: 0,
                 missing: 0,
             };

@@ -15,7 +15,7 @@ use crate::settings::{Frontends, description};
 
 const READERS: &str = "distribution_rtsp";
 
-fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
+pub(crate) fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
     let facts = NodeFacts {
         rtsp: format!("10.0.0.{number}:8554"),
         http: format!("http://10.0.0.{number}:8780"),
@@ -31,6 +31,10 @@ fn member(number: u8, liveness: Liveness, state: NodeState) -> MemberView {
         cameras: None,
         settings: None,
     }
+}
+
+pub(crate) fn view(members: Vec<MemberView>) -> FleetView {
+    FleetView { cluster: "test".to_owned(), seen_by: NodeId::new("any").unwrap(), at: UnixMillis(0), members }
 }
 
 /// A balancer's view of the world, by the second.
@@ -58,9 +62,7 @@ impl World {
     }
 
     fn answer(&mut self, members: Vec<MemberView>) {
-        let seen_by = NodeId::new("any").unwrap();
-        let view = FleetView { cluster: "test".to_owned(), seen_by, at: UnixMillis(0), members };
-        self.fleet.hear(self.mono(), &view);
+        self.fleet.hear(self.mono(), &view(members));
     }
 
     const fn mono(&self) -> Mono {

@@ -129,7 +129,7 @@ impl Nodes {
                 role: node.role,
                 rtsp: node.rtsp,
                 way: node.way(),
-                is_open: word.is_open && node.serves && node.is_heard(),
+                is_open: word.is_open && !node.is_down && node.is_heard(answers(id)),
                 is_alive: node.has_agent(),
                 answers: answers(id),
                 weight: word.weight,
@@ -233,7 +233,46 @@ fn lock(seen: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
 
 #[cfg(test)]
 mod tests {
+    use mtxfleet_wire::{Liveness, NodeState};
+
     use super::*;
+    use crate::tests::{member, view};
+
+    /// Takes the answer of an agent that hears these of three nodes.
+    fn hear(fleet: &mut Fleet, alive: &[u8]) {
+        let liveness = |number| if alive.contains(&number) { Liveness::Alive } else { Liveness::Dead };
+        let members = (1..=3).map(|number| member(number, liveness(number), NodeState::Active));
+        fleet.hear(Mono::default(), &view(members.collect()));
+    }
+
+    fn open(fleet: &Fleet, answers: impl Fn(&NodeId) -> bool) -> Vec<bool> {
+        let nodes = Nodes::new("lb-1", false);
+        nodes.tell(fleet, &HashMap::new(), answers);
+        nodes.watch().borrow().iter().map(|node| node.is_open).collect()
+    }
+
+    #[test]
+    fn an_agent_that_is_cut_off_closes_no_node_but_its_own_and_one_that_is_frozen_is_closed_at_once() {
+        let mut fleet = Fleet::default();
+        hear(&mut fleet, &[1, 2, 3]);
+        for _ in 0..3 {
+            hear(&mut fleet, &[3]);
+            assert_eq!(open(&fleet, |_| true)[..2], [true, true]);
+            hear(&mut fleet, &[1, 2]);
+            hear(&mut fleet, &[1, 2]);
+            assert_eq!(open(&fleet, |_| true), [true, true, false]);
+        }
+        hear(&mut fleet, &[1, 3]);
+        assert_eq!(open(&fleet, |node| node.as_str() != "dist-2"), [true, false, true]);
+    }
+
+    #[test]
+    fn nodes_that_are_known_from_before_take_cameras_until_an_agent_says_otherwise() {
+        let mut fleet = Fleet::default();
+        hear(&mut fleet, &[1, 2, 3]);
+        let fleet = serde_json::from_str(&serde_json::to_string(&fleet).unwrap()).unwrap();
+        assert_eq!(open(&fleet, |_| true), [true; 3]);
+    }
 
     #[test]
     fn nodes_that_say_they_take_next_to_nobody_get_next_to_nobody_however_many_the_others_have() {
@@ -243,7 +282,6 @@ mod tests {
         for (number, weight) in (1..).zip([100.0, 100.0, 1.0, 1.0, 1.0, 1.0]) {
             let (id, mut node) = (NodeId::new(format!("dist-{number}")).expect("valid"), one.clone());
             node.rtsp.set_port(number);
-            node.serves = true;
             fleet.nodes.insert(id.clone(), node);
             said.insert(id, Word { is_open: true, weight });
         }
