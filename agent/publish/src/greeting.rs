@@ -11,7 +11,6 @@ use mtxfleet_connection::{Socket, Splice};
 use mtxfleet_relay::message::{Headers as _, interleaved};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::held::{Beginning, Held};
@@ -31,7 +30,6 @@ struct Said {
     setups: Vec<(Request<Vec<u8>>, u8)>,
     /// Something of it is good for this one node only.
     cannot_be_held: Option<&'static str>,
-    place: Option<OwnedSemaphorePermit>,
 }
 
 pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr) -> io::Result<()> {
@@ -64,14 +62,6 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         match request.method() {
             Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
             Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
-            Method::Announce if said.place.is_none() => match Arc::clone(&publishing.places).try_acquire_owned() {
-                Ok(place) => said.place = Some(place),
-                Err(_) => {
-                    publishing.sums.refused.fetch_add(1, Relaxed);
-                    tracing::warn!(client = %address, path, "refused: as many cameras as are allowed are held");
-                    return client.write_all(NO_PLACE).await;
-                }
-            },
             _ => {}
         }
         node.socket.write_all(&bytes).await?;
@@ -98,8 +88,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
                 };
                 let send_proxy = publishing.settings.send_proxy;
                 let recipe = Recipe { client: address, send_proxy, announce, setups: said.setups, record: request };
-                let beginning =
-                    Beginning { camera: client, read, recipe, connection: node, connected, place: said.place };
+                let beginning = Beginning { camera: client, read, recipe, connection: node, connected };
                 return Held::new(publishing, beginning).run().await;
             }
         }

@@ -16,7 +16,7 @@ use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 pub(crate) use succession::take_over;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
@@ -59,7 +59,6 @@ pub(crate) struct Beginning {
     pub connected: Connected,
     /// What has come of its packets.
     pub read: BytesMut,
-    pub place: Option<OwnedSemaphorePermit>,
 }
 
 pub(crate) struct Held {
@@ -76,7 +75,6 @@ pub(crate) struct Held {
     legs: Vec<(Leg, Connected)>,
     tasks: JoinSet<(LegId, Done)>,
     place: CameraPermit,
-    _among_the_most: Option<OwnedSemaphorePermit>,
     /// When the packets came that the last node may not have passed on.
     wanted: Option<Mono>,
     /// When the camera went.
@@ -92,7 +90,7 @@ enum Done {
 
 impl Held {
     pub(crate) fn new(publishing: &Arc<Publishing>, beginning: Beginning) -> Self {
-        let Beginning { camera, recipe, connection, connected, read, place } = beginning;
+        let Beginning { camera, recipe, connection, connected, read } = beginning;
         let (now, node) = (publishing.now(), connected.node().clone());
         let path = recipe::path(&recipe.announce).to_owned();
         tracing::info!(path, client = %recipe.client, %node, "a camera publishes");
@@ -101,7 +99,6 @@ impl Held {
         Self {
             publishing: Arc::clone(publishing),
             place: publishing.hold(Camera { path: path.clone(), client: recipe.client, nodes: vec![node.clone()] }),
-            _among_the_most: place,
             path,
             session: connection.session.clone(),
             camera,

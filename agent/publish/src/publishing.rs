@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use mtxfleet_connection::node::Way;
 use mtxfleet_connection::{Call, Logins, Socket, Successor};
 use mtxfleet_wire::{Mono, NodeId};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -35,8 +35,6 @@ pub struct PublishSettings {
     pub nodes: watch::Receiver<Arc<Vec<Node>>>,
     /// Nodes are told the client's address by the PROXY protocol, version 2.
     pub send_proxy: bool,
-    /// Held at a time. More are refused with 503.
-    pub max_cameras: usize,
     pub successor: Successor,
     pub logins: Logins,
 }
@@ -60,7 +58,7 @@ pub struct Status {
     pub rescued: u64,
     /// Cameras that could not be held, and were passed on to one node.
     pub passed_on: u64,
-    /// Cameras beyond `max_cameras`.
+    /// Cameras beyond the connections that the balancer allows.
     pub refused: u64,
     /// Bytes that no node got in time.
     pub lost_bytes: u64,
@@ -79,7 +77,6 @@ pub(crate) struct Sums {
 #[derive(Debug)]
 pub struct Publishing {
     pub(crate) settings: PublishSettings,
-    pub(crate) places: Arc<Semaphore>,
     pub(crate) sums: Sums,
     pub(crate) began: Instant,
     held: Mutex<HeldCameras>,
@@ -96,9 +93,8 @@ struct HeldCameras {
 impl Publishing {
     #[must_use]
     pub fn new(settings: PublishSettings) -> Arc<Self> {
-        let places = Arc::new(Semaphore::new(settings.max_cameras.min(Semaphore::MAX_PERMITS)));
         let (sums, began, held) = (Sums::default(), Instant::now(), Mutex::default());
-        Arc::new(Self { settings, places, sums, began, held })
+        Arc::new(Self { settings, sums, began, held })
     }
 
     /// Serves a connection until it ends, or the successor has it.
@@ -115,6 +111,11 @@ impl Publishing {
     /// When it stays there, or its connection breaks.
     pub async fn take_over(self: &Arc<Self>, call: Call) -> std::io::Result<()> {
         held::take_over(self, call).await
+    }
+
+    /// A camera was sent away before it came here.
+    pub fn count_refused(&self) {
+        self.sums.refused.fetch_add(1, Relaxed);
     }
 
     #[must_use]

@@ -10,7 +10,7 @@ use super::gate::Gate;
 use super::nodes;
 
 /// For as long as the nodes are followed.
-pub(super) fn hold(gate: &Gate, max_cameras: usize) -> Arc<Publishing> {
+pub(super) fn hold(gate: &Gate) -> Arc<Publishing> {
     let Gate { nodes, successor, logins, .. } = gate;
     let mut known = nodes.watch();
     let (tell, told) = watch::channel(ingestion(&known.borrow_and_update()));
@@ -27,7 +27,6 @@ pub(super) fn hold(gate: &Gate, max_cameras: usize) -> Arc<Publishing> {
     Publishing::new(PublishSettings {
         nodes: told,
         send_proxy: nodes.send_proxy,
-        max_cameras,
         successor: successor.clone(),
         logins: logins.clone(),
     })

@@ -72,19 +72,9 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let agents_url = format!("http://{}", to_agents.local_addr()?);
     tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
 
-    let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
-    let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
-    let (viewers, successor) = (Viewers::new(Arc::clone(&nodes)), Successor::at(succession::path(dir)));
-    let shared = Shared::new(SharedConfig {
-        upstream: upstream(&settings, &nodes, &viewers, agents_url.clone()),
-        linger: LINGER,
-        max_streams: max,
-        successor: successor.clone(),
-    });
+    let successor = Successor::at(succession::path(dir));
     let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
-    let gate = Gate { nodes, viewers, shared, counted: Counted::default(), successor, logins: Logins::default() };
-    let publishing = cameras::hold(&gate, max);
-    let server = Arc::new(Server { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) });
+    let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
     let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
     let calls = Calls::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {
@@ -146,6 +136,9 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
         };
         let Ok(place) = Arc::clone(&server.places).try_acquire_owned() else {
             tracing::warn!(%peer, "refused: as many clients as are allowed are connected");
+            if bind.who == Who::Cameras {
+                server.publishing.count_refused();
+            }
             // It has room in the socket's empty buffer.
             _ = socket.write_all(b"RTSP/1.0 503 Service Unavailable\r\n\r\n").await;
             continue;
@@ -161,6 +154,21 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
 }
 
 impl Server {
+    fn new(settings: &RtspSettings, nodes: Arc<Nodes>, agents_url: &str, successor: Successor) -> io::Result<Self> {
+        let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
+        let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
+        let viewers = Viewers::new(Arc::clone(&nodes));
+        let shared = Shared::new(SharedConfig {
+            upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),
+            linger: LINGER,
+            max_streams: max,
+            successor: successor.clone(),
+        });
+        let gate = Gate { nodes, viewers, shared, counted: Counted::default(), successor, logins: Logins::default() };
+        let publishing = cameras::hold(&gate);
+        Ok(Self { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) })
+    }
+
     async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
         Shared::prepare(&socket);
         let ends = (socket.local_addr()?, peer);
@@ -268,4 +276,26 @@ pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
         counter("cameras_lost_bytes_total", "Bytes of held cameras that no node got in time.", *lost_bytes),
     ]
     .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_camera_beyond_the_most_connections_is_refused_and_counted() -> io::Result<()> {
+        let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::new("lb-1", &[], None)? };
+        let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let bind = Bind { address: listener.local_addr()?, who: Who::Cameras, tls: false };
+        tokio::spawn(accept(Arc::clone(&server), bind, listener, TaskTracker::new()));
+        let (_first, mut second) = (TcpStream::connect(bind.address).await?, TcpStream::connect(bind.address).await?);
+        let mut answer = String::new();
+        tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
+        assert!(answer.starts_with("RTSP/1.0 503 "), "{answer}");
+        assert!(page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        Ok(())
+    }
 }

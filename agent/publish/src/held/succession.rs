@@ -94,7 +94,6 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
         },
         connected: publishing.connected(&told.node),
         read: Default::default(),
-        place: Some(Arc::clone(&publishing.places).try_acquire_owned().map_err(io::Error::other)?),
     };
     call.take().await?;
     let (mut held, now, mut kept) = (Held::new(publishing, beginning), publishing.now(), &kept[..]);

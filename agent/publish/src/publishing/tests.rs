@@ -51,7 +51,6 @@ async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHa
     let publishing = Publishing::new(PublishSettings {
         nodes,
         send_proxy: false,
-        max_cameras: 1,
         successor: Successor::default(),
         logins: Logins::default(),
     });
