@@ -10,7 +10,7 @@
 //! The module tree in reading order: `process` is what `mtxfleet balancer` knows of it, `server` the process, and `succession` how
 //! one takes over from another; `gate` decides for each viewer, `nodes` where a connection leads, as `words` of their agents say, `upstream` as whom streams are read;
 //! `any_agent` is the one address at which these find the agents; `tls` is what ends here;
-//! `cameras` are held by `mtxfleet_publish`; `record` tells agents who is served.
+//! `record` tells agents who is served. Cameras are held by `mtxfleet_publish`.
 
 pub mod process;
 
@@ -29,7 +29,5 @@ mod any_agent;
 mod upstream;
 
 mod tls;
-
-mod cameras;
 
 mod record;

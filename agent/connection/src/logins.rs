@@ -27,7 +27,7 @@ impl Logins {
             _ => return,
         };
         let address = client.ip().to_canonical().to_string();
-        let stream = request.request_uri().map_or("", |url| url.path().trim_matches('/'));
+        let stream = crate::path(request);
         let login = request.header(&headers::AUTHORIZATION).map(|shown| basic(shown.as_str()));
         let user = login.as_ref().map_or("", |login| login.as_ref().map_or("somebody", |(user, _)| user));
         let wrong = (status == StatusCode::Unauthorized).then_some("whose password is wrong, or who may not");

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use mtxfleet_ai_client::{Tls, Trust};
-use mtxfleet_wire::Rtsps;
+use mtxfleet_wire::{NodeId, Role, Rtsps};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -18,6 +18,25 @@ const CONNECT: Duration = Duration::from_secs(1);
 
 /// The system of a server that is frozen takes connections.
 const GREETS: Duration = Duration::from_secs(2);
+
+/// What a balancer knows of a node when it chooses one.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Node {
+    pub id: NodeId,
+    pub role: Role,
+    pub rtsp: SocketAddr,
+    pub way: Way,
+    /// Takes new connections.
+    pub is_open: bool,
+    /// Heard lately.
+    pub is_alive: bool,
+    /// Its agent answered the last time that it was asked.
+    pub answers: bool,
+    /// Its share of new connections, above 0.
+    pub weight: f64,
+    /// Its agent's API.
+    pub agent: Option<(SocketAddr, Way)>,
+}
 
 /// How a node is spoken to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

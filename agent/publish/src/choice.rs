@@ -2,16 +2,15 @@
 
 use std::cmp::Reverse;
 
-use mtxfleet_wire::{NodeId, rendezvous_score};
-
-use crate::Node;
+use mtxfleet_connection::node::Node;
+use mtxfleet_wire::{NodeId, Role, rendezvous_score};
 
 /// A node may have so much more than its share before cameras go to their next one.
 const OVER_SHARE: f64 = 1.25;
 
 /// Nodes that take new cameras, the best first: by rendezvous hashing with bounded loads.
 pub fn ranked(nodes: &[Node], path: &str, load: impl Fn(&NodeId) -> usize) -> Vec<Node> {
-    let mut open: Vec<&Node> = nodes.iter().filter(|node| node.is_open).collect();
+    let mut open: Vec<&Node> = nodes.iter().filter(|node| node.role == Role::Ingestion && node.is_open).collect();
     let all: usize = open.iter().map(|node| load(&node.id)).sum();
     let weights: f64 = open.iter().map(|node| node.weight).sum();
     let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * OVER_SHARE;
@@ -26,9 +25,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::publishing::tests::example_node;
 
     fn nodes(count: usize) -> Vec<Node> {
-        (0..count).map(|number| Node::example(number, ([127, 0, 0, 1], 1).into())).collect()
+        (0..count).map(|number| example_node(number, ([127, 0, 0, 1], 1).into())).collect()
     }
 
     #[test]
@@ -58,8 +58,9 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_closed_gets_none_and_one_that_is_silent_is_the_last() {
-        let mut nodes = nodes(3);
+    fn one_that_is_closed_or_distributes_gets_none_and_one_that_is_silent_is_the_last() {
+        let mut nodes = nodes(4);
+        nodes[3].role = Role::Distribution;
         (nodes[0].is_open, nodes[1].is_alive) = (false, false);
         let ranked = ranked(&nodes, "cam1", |_| 0);
         assert_eq!(ranked, [nodes[2].clone(), nodes[1].clone()]);

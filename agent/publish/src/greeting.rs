@@ -3,24 +3,21 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_connection::{Socket, Splice};
+use mtxfleet_connection::{Socket, Splice, UNAVAILABLE, path};
 use mtxfleet_relay::message::{Headers as _, interleaved};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use crate::held::{Beginning, Held};
-use crate::publishing::{Connected, Publishing};
+use crate::Publishing;
+use crate::held::Held;
 use crate::recipe::{self, Connection, Recipe, next};
 
 /// A client that says nothing for so long, or a node that does not answer. What a node asks for a login may be slow.
 const SILENT_FOR: Duration = Duration::from_secs(60);
-
-const NO_PLACE: &[u8] = b"RTSP/1.0 503 Service Unavailable\r\n\r\n";
 
 /// What a camera has said so far, as far as its node accepted it.
 #[derive(Default)]
@@ -41,13 +38,13 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
     // What is no RTSP may be RTSP in HTTP: a node knows.
     let mut message = silent(next(&mut client, &mut read)).await;
     let path = match &message {
-        Ok(Some((Message::Request(request), _))) => recipe::path(request).to_owned(),
+        Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
         Ok(None) => return Ok(()),
         _ => String::new(),
     };
-    let Some((mut node, connected)) = reach(publishing, &path, address).await else {
+    let Some(mut node) = reach(publishing, &path, address).await else {
         tracing::warn!(client = %address, path, "no ingestion node can be reached");
-        return client.write_all(NO_PLACE).await;
+        return client.write_all(UNAVAILABLE).await;
     };
     let mut said = Said::default();
     loop {
@@ -82,14 +79,12 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
             if *request.method() == Method::Record {
                 let (Some(announce), None) = (said.announce, said.cannot_be_held) else {
                     let why = said.cannot_be_held.unwrap_or("it announced nothing");
-                    publishing.sums.passed_on.fetch_add(1, Relaxed);
+                    publishing.sums().passed_on += 1;
                     tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
                     return splice(client, node, &[&read]).await;
                 };
-                let send_proxy = publishing.settings.send_proxy;
-                let recipe = Recipe { client: address, send_proxy, announce, setups: said.setups, record: request };
-                let beginning = Beginning { camera: client, read, recipe, connection: node, connected };
-                return Held::new(publishing, beginning).run().await;
+                let recipe = Recipe { client: address, announce, setups: said.setups, record: request };
+                return Held::new(publishing, client, read, recipe, node).run().await;
             }
         }
         message = loop {
@@ -134,13 +129,10 @@ async fn silent<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T> 
 }
 
 /// The first node that can be reached.
-async fn reach(publishing: &Arc<Publishing>, path: &str, client: SocketAddr) -> Option<(Connection, Connected)> {
+async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<Connection> {
     for node in publishing.ranked(path) {
-        match recipe::connect(&node, client, publishing.settings.send_proxy).await {
-            Ok(connection) => {
-                let connected = publishing.connected(&node.id);
-                return Some((connection, connected));
-            }
+        match publishing.connect(&node, client).await {
+            Ok(connection) => return Some(connection),
             Err(error) => tracing::info!(node = %node.id, %error, "cannot be reached: the next one is tried"),
         }
     }

@@ -5,12 +5,12 @@ mod succession;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use mtxfleet_connection::{Call, Socket};
+use mtxfleet_connection::node::Node;
+use mtxfleet_connection::{Call, Socket, path};
 use mtxfleet_relay::message::parse;
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
@@ -22,9 +22,9 @@ use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::leg::{Leg, Said};
-use crate::plan::{Failed, Left, LegId, Order, Plan, Why};
-use crate::publishing::{Camera, CameraPermit, Connected, Node, Publishing};
-use crate::recipe::{self, Connection, Recipe};
+use crate::plan::{Failed, Left, LegId, OPENS_WITHIN, Order, Plan, Why};
+use crate::publishing::{Claim, Publishing};
+use crate::recipe::{Connection, Recipe};
 use crate::ring::{MOST_BYTES, Ring, Start};
 use crate::video::{PacketKind, Video};
 
@@ -51,20 +51,10 @@ const PIECE: usize = 64 * 1024;
 /// A camera that takes no reports gets none.
 const MOST_ANSWERS: usize = 16 * 1024;
 
-/// What is known when a camera begins to record.
-pub(crate) struct Beginning {
-    pub camera: Socket,
-    pub recipe: Recipe,
-    pub connection: Connection,
-    pub connected: Connected,
-    /// What has come of its packets.
-    pub read: BytesMut,
-}
-
 pub(crate) struct Held {
     publishing: Arc<Publishing>,
     recipe: Arc<Recipe>,
-    path: String,
+    claim: Claim,
     session: Option<String>,
     camera: Socket,
     read: BytesMut,
@@ -72,9 +62,8 @@ pub(crate) struct Held {
     video: Option<Video>,
     ring: Ring,
     plan: Plan,
-    legs: Vec<(Leg, Connected)>,
+    legs: Vec<Leg>,
     tasks: JoinSet<(LegId, Done)>,
-    place: CameraPermit,
     /// When the packets came that the last node may not have passed on.
     wanted: Option<Mono>,
     /// When the camera went.
@@ -89,24 +78,28 @@ enum Done {
 }
 
 impl Held {
-    pub(crate) fn new(publishing: &Arc<Publishing>, beginning: Beginning) -> Self {
-        let Beginning { camera, recipe, connection, connected, read } = beginning;
-        let (now, node) = (publishing.now(), connected.node().clone());
-        let path = recipe::path(&recipe.announce).to_owned();
-        tracing::info!(path, client = %recipe.client, %node, "a camera publishes");
+    /// `read` is what has come of the camera's packets.
+    pub(crate) fn new(
+        publishing: &Arc<Publishing>,
+        camera: Socket,
+        read: BytesMut,
+        recipe: Recipe,
+        connection: Connection,
+    ) -> Self {
+        let (now, path) = (publishing.now(), path(&recipe.announce));
+        tracing::info!(path, client = %recipe.client, node = %connection.node, "a camera publishes");
         let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(recipe.announce.body(), &recipe.setups));
         ring.bridge.h264 = video.as_ref().and_then(Video::h264);
         Self {
             publishing: Arc::clone(publishing),
-            place: publishing.hold(Camera { path: path.clone(), client: recipe.client, nodes: vec![node.clone()] }),
-            path,
+            claim: publishing.claim(path),
             session: connection.session.clone(),
             camera,
             read,
             answers: BytesMut::new(),
             video,
-            plan: Plan::new(node.clone(), now),
-            legs: vec![(Leg::new(0, (node, recipe.url()), connection, (&ring, Start::default()), now), connected)],
+            plan: Plan::new(connection.node.clone(), now),
+            legs: vec![Leg::new(0, recipe.url(), connection, &ring, Start::default(), now)],
             recipe: Arc::new(recipe),
             ring,
             tasks: JoinSet::new(),
@@ -118,7 +111,7 @@ impl Held {
     pub(crate) async fn run(mut self) -> io::Result<()> {
         self.call_successor(0);
         let mut news = pin!(changed(self.publishing.settings.nodes.clone()));
-        let mut superseded = pin!(self.place.superseded.clone().cancelled_owned());
+        let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
         // All cameras at the same moments, so that the process is woken once for them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -128,7 +121,7 @@ impl Held {
             let now = self.publishing.now();
             let (legs, ring) = (&mut self.legs, &self.ring);
             let said = std::future::poll_fn(|cx| {
-                let ready = |(index, (leg, _)): (usize, &mut (Leg, Connected))| match leg.poll(cx, ring, now) {
+                let ready = |(index, leg): (usize, &mut Leg)| match leg.poll(cx, ring, now) {
                     Poll::Ready(said) => Some((index, said)),
                     Poll::Pending => None,
                 };
@@ -157,7 +150,7 @@ impl Held {
                         continue;
                     }
                     self.gone = Some(self.publishing.now());
-                    self.legs.iter_mut().for_each(|(leg, _)| leg.hurry());
+                    self.legs.iter_mut().for_each(Leg::hurry);
                     self.send();
                 }
                 (index, said) = said => self.hear(index, said),
@@ -167,7 +160,7 @@ impl Held {
                     Done::Called(call, tries) => match self.give(call).await {
                         Ok(()) => return Ok(()),
                         Err(error) => {
-                            tracing::info!(path = self.path, %error, "a camera stays with this process for now");
+                            tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
                             self.call_successor(tries + 1);
                         }
                     },
@@ -183,12 +176,13 @@ impl Held {
                 break "it is silent".to_owned();
             }
             if let Some(since) = self.gone
-                && (self.is_done() || self.publishing.now().since(since) >= LAST_PACKETS)
+                && (self.owner().is_some_and(|leg| leg.is_done(&self.ring))
+                    || self.publishing.now().since(since) >= LAST_PACKETS)
             {
                 break "it has left".to_owned();
             }
         };
-        tracing::info!(path = self.path, client = %self.recipe.client, why, "a camera publishes no more");
+        tracing::info!(path = self.claim.path, client = %self.recipe.client, why, "a camera publishes no more");
         // The answer to its last word.
         _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
         Ok(())
@@ -274,10 +268,10 @@ impl Held {
     fn send(&mut self) {
         let now = self.publishing.now();
         for index in (0..self.legs.len()).rev() {
-            let leg = &mut self.legs[index].0;
+            let leg = &mut self.legs[index];
             let sent = leg.send(&self.ring, now);
-            if self.plan.owner() == Some(leg.id) {
-                self.publishing.sums.lost_bytes.fetch_add(std::mem::take(&mut leg.left_out), Relaxed);
+            if leg.left_out > 0 && self.plan.owner() == Some(leg.id) {
+                self.publishing.sums().lost_bytes += std::mem::take(&mut leg.left_out);
             }
             if let Err(error) = sent {
                 self.hear(index, Said::Closed(error.to_string()));
@@ -286,8 +280,7 @@ impl Held {
     }
 
     fn hear(&mut self, index: usize, said: Said) {
-        let (leg, _) = &self.legs[index];
-        let is_owner = self.plan.owner() == Some(leg.id);
+        let is_owner = self.plan.owner() == Some(self.legs[index].id);
         match said {
             Said::Data(data) if is_owner && self.answers.len() + data.len() <= MOST_ANSWERS => {
                 self.answers.extend_from_slice(&data);
@@ -297,17 +290,18 @@ impl Held {
             Said::HasRead if self.gone.is_some() => self.send(),
             Said::HasRead => {}
             Said::Closed(why) => {
-                let (leg, _connected) = self.legs.remove(index);
-                tracing::info!(path = self.path, node = %leg.node, why, "a node has a camera no more");
+                let leg = self.legs.remove(index);
+                tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "a node has a camera no more");
                 if !is_owner {
                     return self.plan.closed(leg.id, Left::Free, self.publishing.now());
                 }
                 self.wanted = Some(self.may_lack(&leg));
-                let node = self.publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.node).cloned();
-                let recipe = Arc::clone(&self.recipe);
+                let (publishing, recipe) = (Arc::clone(&self.publishing), Arc::clone(&self.recipe));
+                let node =
+                    publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.connection.node).cloned();
                 self.tasks.spawn(async move {
                     let left = match node {
-                        Some(node) => recipe.left(&node).await,
+                        Some(node) => recipe.left(&publishing, &node).await,
                         None => Left::Gone,
                     };
                     (leg.id, Done::Left(left))
@@ -328,24 +322,19 @@ impl Held {
         let connection = match opened {
             Ok(connection) => connection,
             Err(why) => {
-                tracing::warn!(path = self.path, %node, %why, "a node does not take a camera");
+                tracing::warn!(path = self.claim.path, %node, %why, "a node does not take a camera");
                 return self.plan.failed(id, &why, now);
             }
         };
-        let owner = self.legs.iter().find(|(leg, _)| self.plan.owner() == Some(leg.id)).map(|(leg, _)| leg);
-        let stuck = owner.filter(|leg| leg.is_stuck(now)).map(|leg| self.may_lack(leg));
+        let stuck = self.owner().filter(|leg| leg.is_stuck(now)).map(|leg| self.may_lack(leg));
         let failed = self.wanted.take().or(stuck);
-        self.publishing.sums.moved.fetch_add(1, Relaxed);
-        if failed.is_some() {
-            self.publishing.sums.rescued.fetch_add(1, Relaxed);
-        }
+        self.publishing.sums().moved += 1;
+        self.publishing.sums().rescued += u64::from(failed.is_some());
         let oldest = Mono(now.0.saturating_sub(SENT_AT_ONCE));
         let begin = self.ring.start(failed.unwrap_or(now), oldest);
         let ago = self.ring.came(begin.at).map(|came| now.since(came));
-        tracing::info!(path = self.path, %node, is_rescue = failed.is_some(), ?ago, "a camera is published at another node");
-        let connected = self.publishing.connected(&node);
-        let leg = Leg::new(id, (node, self.recipe.url()), connection, (&self.ring, begin), now);
-        self.legs.push((leg, connected));
+        tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "a camera is published at another node");
+        self.legs.push(Leg::new(id, self.recipe.url(), connection, &self.ring, begin, now));
         self.plan.opened(id, now);
         self.send();
     }
@@ -354,31 +343,29 @@ impl Held {
     fn follow_plan(&mut self) -> Option<Why> {
         let now = self.publishing.now();
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
-        let ranked = || self.publishing.ranked(&self.path);
-        let is_stuck = |id| self.legs.iter().any(|(leg, _)| leg.id == id && leg.is_stuck(now));
+        let ranked = || self.publishing.ranked(&self.claim.path);
+        let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
         for order in self.plan.step(now, &nodes, ranked, is_stuck) {
             match order {
                 Order::Open(id, node) => self.open(id, node),
-                Order::Close(id) => self.legs.retain(|(leg, _)| leg.id != id),
+                Order::Close(id) => self.legs.retain(|leg| leg.id != id),
                 Order::End(why) => return Some(why),
             }
         }
-        self.place.published_at(&self.plan);
         None
     }
 
     fn open(&mut self, id: LegId, node: Node) {
-        let recipe = Arc::clone(&self.recipe);
+        let (publishing, recipe) = (Arc::clone(&self.publishing), Arc::clone(&self.recipe));
         self.tasks.spawn(async move {
-            let opened = timeout(crate::plan::OPENS_WITHIN, recipe.repeat(&node)).await;
+            let opened = timeout(OPENS_WITHIN, recipe.repeat(&publishing, &node)).await;
             let opened = opened.unwrap_or_else(|_| Err(Failed::Unreachable("it does not answer".to_owned())));
             (id, Done::Opened(node.id, opened))
         });
     }
 
-    /// Its node has read everything.
-    fn is_done(&self) -> bool {
-        self.legs.iter().any(|(leg, _)| self.plan.owner() == Some(leg.id) && leg.is_done(&self.ring))
+    fn owner(&self) -> Option<&Leg> {
+        self.legs.iter().find(|leg| self.plan.owner() == Some(leg.id))
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use mtxfleet_relay::message::parse;
-use mtxfleet_wire::{Mono, NodeId};
+use mtxfleet_wire::Mono;
 use rtsp_types::Message;
 use tokio::io::AsyncWrite as _;
 use tokio_util::io::poll_read_buf;
@@ -41,7 +41,6 @@ pub(crate) enum Said {
 #[derive(Debug)]
 pub(crate) struct Leg {
     pub id: LegId,
-    pub node: NodeId,
     pub connection: Connection,
     question: Bytes,
     /// To be written before anything else: a question, or the rest of packets that are kept no more.
@@ -63,25 +62,18 @@ pub(crate) struct Leg {
 
 impl Leg {
     /// `url` is what the camera records to.
-    pub(crate) fn new(
-        id: LegId,
-        (node, url): (NodeId, &str),
-        connection: Connection,
-        (ring, Start { at, first }): (&Ring, Start),
-        now: Mono,
-    ) -> Self {
+    pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: Start, now: Mono) -> Self {
         let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
         let question = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
         Self {
             id,
-            node,
             connection,
             question: question.into(),
-            first,
-            next: at,
+            first: start.first,
+            next: start.at,
             asked: None,
             asked_at: now,
-            has_read: at,
+            has_read: start.at,
             full_since: None,
             new_until: ring.end(),
             left_out: 0,
@@ -212,7 +204,8 @@ impl Leg {
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_connection::Socket;
+    use mtxfleet_connection::{Counted, Socket};
+    use mtxfleet_wire::NodeId;
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
@@ -222,10 +215,15 @@ mod tests {
         let at = |ms| Mono(Duration::from_millis(ms));
         // No write ends where a packet does.
         let (socket, mut node) = tokio::io::duplex(37);
-        let connection =
-            Connection { socket: Socket::Right(Box::new(socket)), read: bytes::BytesMut::new(), session: None };
-        let (mut ring, to) = (Ring::new(1 << 20), (NodeId::new("ingest-1").expect("valid"), "rtsp://lb/cam1"));
-        let mut leg = Leg::new(0, to, connection, (&ring, Start::default()), at(0));
+        let connection = Connection {
+            node: NodeId::new("ingest-1").expect("valid"),
+            socket: Socket::Right(Box::new(socket)),
+            read: bytes::BytesMut::new(),
+            session: None,
+            _counted: Counted::default(),
+        };
+        let mut ring = Ring::new(1 << 20);
+        let mut leg = Leg::new(0, "rtsp://lb/cam1", connection, &ring, Start::default(), at(0));
         let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =

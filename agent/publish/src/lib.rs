@@ -36,4 +36,4 @@ mod video;
 
 mod choice;
 
-pub use publishing::{Camera, Node, PublishSettings, Publishing, Status};
+pub use publishing::{PublishSettings, Publishing, Status};

@@ -14,9 +14,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mtxfleet_connection::node::Node;
 use mtxfleet_wire::{Mono, NodeId};
-
-use crate::Node;
 
 /// A node that does not take a camera for so long is passed over: what it asks for the login may be slow.
 pub const OPENS_WITHIN: Duration = Duration::from_secs(5);
@@ -117,11 +116,6 @@ impl Plan {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         matches!(&self.legs[..], [leg] if leg.records)
-    }
-
-    /// Where it is published.
-    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.legs.iter().filter(|leg| leg.records).map(|leg| &leg.node)
     }
 
     pub fn opened(&mut self, id: LegId, now: Mono) {

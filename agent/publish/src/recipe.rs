@@ -5,13 +5,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_connection::Socket;
+use mtxfleet_connection::node::Node;
+use mtxfleet_connection::{Counted, Socket};
 use mtxfleet_relay::message::{Headers as _, parse};
+use mtxfleet_wire::NodeId;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::Node;
+use crate::Publishing;
 use crate::plan::{Failed, Left};
 
 /// MediaMTX answers a wrong login after 2 s.
@@ -21,7 +23,6 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub(crate) struct Recipe {
     pub client: SocketAddr,
-    pub send_proxy: bool,
     pub announce: Request<Vec<u8>>,
     /// With the channels that were agreed upon, and that of the RTP packets apart.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
@@ -31,15 +32,12 @@ pub(crate) struct Recipe {
 /// A connection to a node, and what was read of it and belongs to nobody yet.
 #[derive(Debug)]
 pub(crate) struct Connection {
+    pub node: NodeId,
     pub socket: Socket,
     pub read: BytesMut,
     /// As the node named it.
     pub session: Option<String>,
-}
-
-pub(crate) async fn connect(node: &Node, client: SocketAddr, send_proxy: bool) -> io::Result<Connection> {
-    let socket = mtxfleet_connection::node::open(node.rtsp, &node.way, send_proxy.then_some(client)).await?;
-    Ok(Connection { socket, read: BytesMut::new(), session: None })
+    pub _counted: Counted,
 }
 
 impl Recipe {
@@ -49,9 +47,9 @@ impl Recipe {
     }
 
     /// Publishes at another node. Not bounded in time.
-    pub(crate) async fn repeat(&self, node: &Node) -> Result<Connection, Failed> {
+    pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, Failed> {
         let away = |error: io::Error| Failed::Unreachable(error.to_string());
-        let mut connection = connect(node, self.client, self.send_proxy).await.map_err(away)?;
+        let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
         let requests =
             [&self.announce].into_iter().chain(self.setups.iter().map(|(setup, _)| setup)).chain([&self.record]);
         for (number, request) in requests.enumerate() {
@@ -70,14 +68,11 @@ impl Recipe {
     }
 
     /// What is at a node that has closed the camera's connection. Who may publish may not be told who else does.
-    pub(crate) async fn left(&self, node: &Node) -> Left {
+    pub(crate) async fn left(&self, publishing: &Publishing, node: &Node) -> Left {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
-        let asked = async {
-            let mut connection = connect(node, self.client, self.send_proxy).await?;
-            connection.call(&describe).await
-        };
+        let asked = async { publishing.connect(node, self.client).await?.call(&describe).await };
         match timeout(ANSWERS_WITHIN, asked).await {
             Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => Left::Free,
             Ok(Ok(_)) => Left::Taken,
@@ -125,11 +120,6 @@ pub(crate) fn bytes(request: &Request<Vec<u8>>) -> Vec<u8> {
     // Writing to memory does not fail.
     _ = request.write(&mut bytes);
     bytes
-}
-
-/// The path that a request names, without its query.
-pub(crate) fn path(request: &Request<Vec<u8>>) -> &str {
-    request.request_uri().map_or("", |url| url.path().trim_matches('/'))
 }
 
 /// Whether the login goes for other nodes, too: an answer to one node's challenge does not (RFC 7616).

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use mtxfleet_connection::node::{self, Node};
 use mtxfleet_wire::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use super::nodes::{Node, Nodes};
+use super::nodes::Nodes;
 use super::server::ACCEPT_AGAIN;
 
 /// Each connection is led to the next agent in turn.
@@ -28,7 +29,7 @@ async fn lead(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>,
     nodes.sort_by_key(|node| !node.answers);
     for node in nodes {
         let Some((address, way)) = &node.agent else { continue };
-        let Ok(mut agent) = mtxfleet_connection::node::open(*address, way, None).await else { continue };
+        let Ok(mut agent) = node::open(*address, way, None).await else { continue };
         return tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut agent) => {}
             () = falls_silent(&node.id, &mut known) => {}

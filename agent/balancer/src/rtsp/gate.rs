@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
-use mtxfleet_connection::{Call, Errand, Logins, Socket, Splice, Successor, basic};
+use mtxfleet_connection::{Call, Counted, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE, basic, path};
 use mtxfleet_relay::{Joined, Shared, Viewer};
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Message, Method, ParseError, Request, Response, StatusCode, headers};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use super::nodes::{Nodes, Occupied};
+use super::nodes::Nodes;
 use super::upstream::{Access, Present, Viewers};
 
 /// Who says nothing for so long before he watches is disconnected.
@@ -36,7 +36,7 @@ const NO_VIEWERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
 
 /// Since the start.
 #[derive(Debug, Default)]
-pub(super) struct Counted {
+pub(super) struct Totals {
     /// Connections of viewers who got the shared stream.
     pub shared: AtomicU64,
     /// Connections passed to a node: workers, and what cannot be shared.
@@ -48,7 +48,7 @@ pub(super) struct Gate {
     pub nodes: Arc<Nodes>,
     pub viewers: Arc<Viewers>,
     pub shared: Shared,
-    pub counted: Counted,
+    pub totals: Totals,
     pub successor: Successor,
     pub logins: Logins,
 }
@@ -88,7 +88,7 @@ impl Admitted {
 struct Asked {
     link: Socket,
     read: BytesMut,
-    _held: Occupied,
+    _counted: Counted,
 }
 
 /// What a request is about.
@@ -100,9 +100,8 @@ struct Wish {
 
 impl Wish {
     fn of(request: &Request<Vec<u8>>) -> Self {
-        let url = request.request_uri();
-        let path = url.map_or("", |url| url.path()).trim_matches('/').to_owned();
-        Self { path, query: url.and_then(|url| url.query()).unwrap_or_default().to_owned() }
+        let query = request.request_uri().and_then(|url| url.query()).unwrap_or_default();
+        Self { path: path(request).to_owned(), query: query.to_owned() }
     }
 
     fn pairs(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
@@ -137,8 +136,8 @@ impl Gate {
             let mut node = match asked.take() {
                 Some(node) => node,
                 None => match self.nodes.connect(&key, client.ends.1).await {
-                    Ok((link, held)) => Asked { link, read: BytesMut::new(), _held: held },
-                    Err(_) => return client.socket.write_all(b"RTSP/1.0 503 Service Unavailable\r\n\r\n").await,
+                    Ok((link, counted)) => Asked { link, read: BytesMut::new(), _counted: counted },
+                    Err(_) => return client.socket.write_all(UNAVAILABLE).await,
                 },
             };
             let (Some(request), Some(wish)) = (request.filter(is_question), wish) else {
@@ -157,7 +156,7 @@ impl Gate {
                     return self.pass_on(client, node).await;
                 };
                 drop(node);
-                self.counted.shared.fetch_add(1, Relaxed);
+                self.totals.shared.fetch_add(1, Relaxed);
                 present
                     .expired
                     .run_until_cancelled(self.shared.serve(joined, viewer, client.socket, client.read))
@@ -189,7 +188,7 @@ impl Gate {
     }
 
     async fn pass_on(&self, client: Client, node: Asked) -> io::Result<()> {
-        self.counted.passed.fetch_add(1, Relaxed);
+        self.totals.passed.fetch_add(1, Relaxed);
         let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
         splice.run(&self.successor).await
     }
@@ -299,7 +298,7 @@ mod tests {
             viewers: Viewers::new(Arc::clone(&nodes)),
             nodes,
             shared,
-            counted: Counted::default(),
+            totals: Totals::default(),
             successor,
             logins: Logins::default(),
         };
@@ -320,10 +319,10 @@ mod tests {
     async fn a_node_refuses_and_serves_whoever_cannot_share() {
         let (gate, mut client) = connected().await;
         ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0", REFUSAL).await;
-        assert_eq!(gate.counted.passed.load(Relaxed), 0, "he may try again");
+        assert_eq!(gate.totals.passed.load(Relaxed), 0, "he may try again");
         ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOnM=", DESCRIPTION).await;
         ask(&mut client, "SETUP rtsp://lb/cam1/trackID=0 RTSP/1.0", OTHER).await;
-        assert_eq!((gate.counted.passed.load(Relaxed), gate.counted.shared.load(Relaxed)), (1, 0));
+        assert_eq!((gate.totals.passed.load(Relaxed), gate.totals.shared.load(Relaxed)), (1, 0));
     }
 
     #[tokio::test]
@@ -335,7 +334,7 @@ mod tests {
         }
         assert_eq!(gate.logins.refused()[0].why, "127.0.0.1 wants to watch it without a login");
         ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
-        assert_eq!((gate.counted.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
+        assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
     }
 
     fn wish(url: &str) -> Wish {

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_connection::Socket;
-use mtxfleet_connection::node::{self, Way};
+use mtxfleet_connection::node::{self, Node, Way};
+use mtxfleet_connection::{Counted, Load, Socket};
 use mtxfleet_wire::{Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -30,61 +30,24 @@ const MOST_TRIES: usize = 4;
 /// A node may have so much more than its share of all connections before others get what is its by name.
 const OVER_SHARE: f64 = 1.5;
 
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Node {
-    pub id: NodeId,
-    pub role: Role,
-    pub rtsp: SocketAddr,
-    pub way: Way,
-    /// Takes new connections.
-    pub is_open: bool,
-    /// Heard lately.
-    pub is_alive: bool,
-    /// Its agent answered the last time that it was asked.
-    pub answers: bool,
-    /// Its share of new connections, above 0.
-    pub weight: f64,
-    pub agent: Option<(SocketAddr, Way)>,
-}
-
-#[derive(Debug, Default)]
-struct Usage {
-    failed: HashMap<SocketAddr, Instant>,
-    /// Connections that were passed on, by node.
-    held: HashMap<SocketAddr, usize>,
-}
-
 #[derive(Debug)]
 pub(super) struct Nodes {
     /// This balancer's name.
     name: String,
     known: watch::Sender<Arc<Vec<Node>>>,
     cluster: watch::Sender<String>,
-    seen: Arc<Mutex<Usage>>,
+    /// When each could not be connected to.
+    failed: Mutex<HashMap<SocketAddr, Instant>>,
+    /// Connections that were passed on.
+    pub(super) load: Load<SocketAddr>,
     /// Nodes are told the clients' addresses.
     pub(super) send_proxy: bool,
-}
-
-/// A connection that counts at its node.
-#[derive(Debug)]
-pub(super) struct Occupied(Arc<Mutex<Usage>>, SocketAddr);
-
-impl Drop for Occupied {
-    fn drop(&mut self) {
-        let mut seen = lock(&self.0);
-        if let Some(count) = seen.held.get_mut(&self.1) {
-            *count -= 1;
-            if *count == 0 {
-                seen.held.remove(&self.1);
-            }
-        }
-    }
 }
 
 impl Nodes {
     pub(super) fn new(name: &str, send_proxy: bool) -> Self {
         let (known, cluster) = (watch::Sender::default(), watch::Sender::default());
-        Self { name: name.to_owned(), known, cluster, seen: Arc::default(), send_proxy }
+        Self { name: name.to_owned(), known, cluster, failed: Mutex::default(), load: Load::default(), send_proxy }
     }
 
     /// With this one distribution node.
@@ -139,11 +102,7 @@ impl Nodes {
                 }),
             }
         };
-        self.cluster.send_if_modified(|known| {
-            let differs = known != fleet.cluster();
-            fleet.cluster().clone_into(known);
-            differs
-        });
+        self.cluster.send_replace(fleet.cluster().to_owned());
         let nodes: Vec<Node> = fleet.nodes.iter().map(node).collect();
         self.known.send_if_modified(|known| {
             let differs = **known != nodes;
@@ -172,26 +131,26 @@ impl Nodes {
     pub(super) fn in_order(&self, key: &str) -> Vec<Node> {
         let distributes = |node: &&Node| node.role == Role::Distribution;
         let mut nodes: Vec<Node> = self.known.borrow().iter().filter(distributes).cloned().collect();
-        let mut seen = lock(&self.seen);
-        seen.failed.retain(|_, failed| failed.elapsed() < FAILED_FOR);
-        let held = |node: &Node| seen.held.get(&node.rtsp).copied().unwrap_or_default();
+        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.retain(|_, at| at.elapsed() < FAILED_FOR);
+        let load = |node: &Node| self.load.of(&node.rtsp);
         let open = nodes.iter().filter(|node| node.is_open);
-        let (all, weights) = open.fold((0, 0.0), |(all, weights), node| (all + held(node) + 1, weights + node.weight));
-        let is_full = |node: &Node| held(node) as f64 * weights > all as f64 * node.weight * OVER_SHARE;
+        let (all, weights) = open.fold((0, 0.0), |(all, weights), node| (all + load(node) + 1, weights + node.weight));
+        let is_full = |node: &Node| load(node) as f64 * weights > all as f64 * node.weight * OVER_SHARE;
         // Positive, so that its bits are in its order.
         let score = |node: &Node| Reverse(rendezvous_score(key, node.id.as_str(), node.weight).to_bits());
         nodes.sort_by_cached_key(|node| {
-            (!node.is_open, !node.is_alive, seen.failed.contains_key(&node.rtsp), is_full(node), score(node))
+            (!node.is_open, !node.is_alive, failed.contains_key(&node.rtsp), is_full(node), score(node))
         });
         nodes
     }
 
     /// A connection for this client to the first node that takes it.
-    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Occupied)> {
+    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Counted)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
             match node::open(node.rtsp, &node.way, self.told(client)).await {
-                Ok(socket) => return Ok((socket, self.hold(node.rtsp))),
+                Ok(socket) => return Ok((socket, self.load.add(node.rtsp))),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "a node cannot be connected to");
                     self.failed(node.rtsp);
@@ -202,13 +161,8 @@ impl Nodes {
         Err(failed)
     }
 
-    pub(super) fn hold(&self, node: SocketAddr) -> Occupied {
-        *lock(&self.seen).held.entry(node).or_default() += 1;
-        Occupied(Arc::clone(&self.seen), node)
-    }
-
     pub(super) fn failed(&self, node: SocketAddr) {
-        lock(&self.seen).failed.insert(node, Instant::now());
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).insert(node, Instant::now());
     }
 
     /// What nodes are told of a client's address.
@@ -225,10 +179,6 @@ impl Nodes {
             None => Err(io::Error::other("that node is not known here yet")),
         }
     }
-}
-
-fn lock(seen: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
-    seen.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -291,7 +241,7 @@ mod tests {
             let first = nodes.in_order(&format!("cam{stream}")).swap_remove(0);
             assert!(first.is_open);
             near += usize::from(first.weight > 1.0);
-            held.push(nodes.hold(first.rtsp));
+            held.push(nodes.load.add(first.rtsp));
         }
         assert!(near >= 280, "{near} of 300");
     }

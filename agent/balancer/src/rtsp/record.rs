@@ -65,7 +65,7 @@ impl<'a> Teller<'a> {
             balancer: self.settings.name.clone(),
             process: std::process::id(),
             viewers: watched.map(|stream| (stream.stream, stream.readers.len() as u32)).collect(),
-            cameras: cameras.filter_map(|camera| StreamName::new(camera.path).ok()).collect(),
+            cameras: cameras.filter_map(|path| StreamName::new(path).ok()).collect(),
             refused: self.gate.logins.refused(),
             updated: Clock::wall(),
         }

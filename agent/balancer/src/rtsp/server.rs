@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
-use mtxfleet_connection::{Call, Errand, Logins, Socket, Splice, Successor};
-use mtxfleet_publish::{Publishing, Status};
+use mtxfleet_connection::{Call, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE};
+use mtxfleet_publish::{PublishSettings, Publishing, Status};
 use mtxfleet_relay::{Shared, SharedConfig, worker};
 use mtxfleet_wire::StreamName;
 use socket2::{Domain, Protocol, Type};
@@ -20,8 +20,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use super::any_agent;
-use super::cameras;
-use super::gate::{Client, Counted, Gate};
+use super::gate::{Client, Gate, Totals};
 use super::nodes::Nodes;
 use super::process::{Bind, RtspSettings, Who};
 use super::record::Teller;
@@ -140,7 +139,7 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
                 server.publishing.count_refused();
             }
             // It has room in the socket's empty buffer.
-            _ = socket.write_all(b"RTSP/1.0 503 Service Unavailable\r\n\r\n").await;
+            _ = socket.write_all(UNAVAILABLE).await;
             continue;
         };
         let server = Arc::clone(&server);
@@ -164,8 +163,14 @@ impl Server {
             max_streams: max,
             successor: successor.clone(),
         });
-        let gate = Gate { nodes, viewers, shared, counted: Counted::default(), successor, logins: Logins::default() };
-        let publishing = cameras::hold(&gate);
+        let logins = Logins::default();
+        let publishing = Publishing::new(PublishSettings {
+            nodes: nodes.watch(),
+            send_proxy: nodes.send_proxy,
+            successor: successor.clone(),
+            logins: logins.clone(),
+        });
+        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins };
         Ok(Self { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) })
     }
 
@@ -198,8 +203,8 @@ impl Server {
 
     async fn pass_on(&self, call: Call) -> io::Result<()> {
         let splice = Splice::take(call).await?;
-        let _held = match &splice.node {
-            Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.hold(node)),
+        let _counted = match &splice.node {
+            Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.load.add(node)),
             Socket::Right(_) => None,
         };
         splice.run(&self.gate.successor).await
@@ -247,8 +252,8 @@ async fn show_metrics(listen: SocketAddr, server: Arc<Server>) {
 }
 
 fn page(server: &Server) -> String {
-    let Gate { counted, shared, .. } = &server.gate;
-    let viewers = figures(counted.shared.load(Relaxed), counted.passed.load(Relaxed), &server.publishing.status());
+    let Gate { totals, shared, .. } = &server.gate;
+    let viewers = figures(totals.shared.load(Relaxed), totals.passed.load(Relaxed), &server.publishing.status());
     viewers + &shared.metrics()
 }
 

@@ -5,15 +5,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_connection::{Call, Errand, Socket, adopt, file};
+use bytes::BytesMut;
+use mtxfleet_connection::{Call, Errand, Socket, adopt, file, path};
 use mtxfleet_relay::message::parse;
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
 
-use super::{Beginning, Done, Held};
+use super::{Done, Held};
 use crate::Publishing;
-use crate::recipe::{self, Connection, Recipe};
+use crate::recipe::{self, Recipe};
 
 #[derive(Serialize, Deserialize)]
 struct Told {
@@ -35,7 +36,7 @@ struct Told {
 impl Held {
     pub(super) fn call_successor(&mut self, tries: u32) {
         // What goes through TLS, at either end, stays here.
-        if file(&self.camera).is_some() && self.legs.iter().all(|(leg, _)| file(&leg.connection.socket).is_some()) {
+        if file(&self.camera).is_some() && self.legs.iter().all(|leg| file(&leg.connection.socket).is_some()) {
             let successor = self.publishing.settings.successor.clone();
             self.tasks.spawn(async move { (0, Done::Called(successor.call(&Errand::Camera, tries).await, tries)) });
         }
@@ -43,7 +44,7 @@ impl Held {
 
     pub(super) async fn give(&mut self, mut call: Call) -> io::Result<()> {
         let leg = match &self.legs[..] {
-            [(leg, _)] if self.plan.is_settled() && leg.is_level(&self.ring) && self.gone.is_none() => leg,
+            [leg] if self.plan.is_settled() && leg.is_level(&self.ring) && self.gone.is_none() => leg,
             _ => return Err(io::Error::other("it is between two nodes, or its node is behind")),
         };
         let files = file(&self.camera).zip(file(&leg.connection.socket));
@@ -57,7 +58,7 @@ impl Held {
             session: self.session.clone(),
             read: self.read.to_vec(),
             answers: self.answers.to_vec(),
-            node: leg.node.clone(),
+            node: leg.connection.node.clone(),
             node_session: leg.connection.session.clone(),
             node_read: leg.connection.read.to_vec(),
             kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
@@ -76,32 +77,24 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
     let setups = told.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
     let recipe = Recipe {
         client: told.client,
-        send_proxy: publishing.settings.send_proxy,
         announce: request(&told.announce)?,
         setups: setups.collect::<io::Result<_>>()?,
         record: request(&told.record)?,
     };
-    if publishing.holds(recipe::path(&recipe.announce)) {
+    if publishing.holds(path(&recipe.announce)) {
         return Err(io::Error::other("a later one publishes for it"));
     }
-    let beginning = Beginning {
-        camera: Socket::Left(adopt(camera)?),
-        recipe,
-        connection: Connection {
-            socket: Socket::Left(adopt(node)?),
-            read: told.node_read[..].into(),
-            session: told.node_session,
-        },
-        connected: publishing.connected(&told.node),
-        read: Default::default(),
-    };
+    let (camera, mut connection) =
+        (Socket::Left(adopt(camera)?), publishing.connection(told.node, Socket::Left(adopt(node)?)));
+    (connection.read, connection.session) = (told.node_read[..].into(), told.node_session);
     call.take().await?;
-    let (mut held, now, mut kept) = (Held::new(publishing, beginning), publishing.now(), &kept[..]);
+    let mut held = Held::new(publishing, camera, BytesMut::new(), recipe, connection);
+    let (now, mut kept) = (publishing.now(), &kept[..]);
     for (age, length) in told.kept {
         held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
         held.keep_packets(Mono(now.0.saturating_sub(age)));
     }
-    held.legs[0].0.has_all_of(&held.ring);
+    held.legs[0].has_all_of(&held.ring);
     (held.session, held.read, held.answers) = (told.session, told.read[..].into(), told.answers[..].into());
     held.run().await
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::publishing::tests::example_node;
 
 const STEP: Duration = Duration::from_millis(100);
 
@@ -42,7 +43,7 @@ struct World {
 }
 
 fn node(number: usize) -> Node {
-    Node::example(number, ([127, 0, 0, 1], 1).into())
+    example_node(number, ([127, 0, 0, 1], 1).into())
 }
 
 impl World {
@@ -139,6 +140,13 @@ fn a_camera_is_with_a_node_that_works_whatever_happens_to_the_others() {
                 }
             }
         }
+    }
+}
+
+impl Plan {
+    /// Where the camera is published.
+    fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.legs.iter().filter(|leg| leg.records).map(|leg| &leg.node)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
+use mtxfleet_connection::node::Way;
+use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::net::TcpListener;
@@ -15,11 +16,9 @@ use crate::recipe::next;
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
 
-impl Node {
-    pub(crate) fn example(number: usize, rtsp: SocketAddr) -> Self {
-        let id = NodeId::new(format!("ingest-{number}")).unwrap();
-        Self { id, rtsp, way: Way::Plain, weight: 100.0, is_open: true, is_alive: true }
-    }
+pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
+    let (id, role) = (NodeId::new(format!("ingest-{number}")).unwrap(), Role::Ingestion);
+    Node { id, role, rtsp, way: Way::Plain, weight: 100.0, is_open: true, is_alive: true, answers: true, agent: None }
 }
 
 async fn node(answer: &'static str) -> Node {
@@ -42,7 +41,7 @@ async fn node(answer: &'static str) -> Node {
             });
         }
     });
-    Node::example(1, rtsp)
+    example_node(1, rtsp)
 }
 
 /// A camera's end of a connection that is served.
@@ -108,4 +107,15 @@ async fn a_packet_behind_an_empty_line_reaches_the_node() {
     let mut first = [0; 5];
     timeout(Duration::from_secs(10), camera.read_exact(&mut first)).await.expect("in time").unwrap();
     assert_eq!(&first, b"$\0\0\x01a");
+}
+
+#[tokio::test]
+async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it() {
+    let (publishing, ..) = connect(ACCEPTS).await;
+    let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
+    assert!(earlier.superseded.is_cancelled());
+    drop(earlier);
+    assert!(publishing.holds("cam1") && !later.superseded.is_cancelled());
+    drop(later);
+    assert!(!publishing.holds("cam1"));
 }

@@ -1,0 +1,48 @@
+//! How many connections each node has from here.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// By whatever names a node. Each of its connections holds a reference to its entry.
+#[derive(Debug)]
+pub struct Load<K>(Mutex<BTreeMap<K, Arc<()>>>);
+
+/// A connection counts until this is dropped.
+#[derive(Debug, Default)]
+pub struct Counted {
+    _entry: Arc<()>,
+}
+
+impl<K> Default for Load<K> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<K: Ord> Load<K> {
+    pub fn add(&self, node: K) -> Counted {
+        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        nodes.retain(|_, entry| Arc::strong_count(entry) > 1);
+        Counted { _entry: Arc::clone(nodes.entry(node).or_default()) }
+    }
+
+    pub fn of(&self, node: &K) -> usize {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(node).map_or(0, |entry| Arc::strong_count(entry) - 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_connection_counts_until_it_is_dropped_and_a_node_without_any_is_forgotten() {
+        let load = Load::default();
+        let (first, second) = (load.add("a"), load.add("a"));
+        drop(first);
+        assert_eq!((load.of(&"a"), load.of(&"b")), (1, 0));
+        drop(second);
+        let _third = load.add("b");
+        assert_eq!((load.of(&"a"), load.0.lock().unwrap().len()), (0, 1));
+    }
+}
