@@ -18,8 +18,8 @@ const PART: u8 = 28;
 /// What is known of a camera's pictures.
 #[derive(Debug, Default)]
 pub struct Bridge {
-    /// Of the last keyframe that is over, as interleaved packets, which may have others between them.
-    pub keyframe: Vec<u8>,
+    /// Of the last keyframe that is over, as pieces of whole interleaved packets, which may have others between them.
+    pub keyframe: Vec<Bytes>,
     /// The parameter sets that it has announced, if it speaks H.264.
     pub h264: Option<Vec<Vec<u8>>>,
 }
@@ -36,10 +36,10 @@ impl Bridge {
             .filter(|time| following.wrapping_sub(*time) < SECOND)
             .unwrap_or(following.wrapping_sub(BEFORE))
             .to_be_bytes();
-        let of_video: Vec<(&[u8], &[u8])> = of_channel(&self.keyframe, channel).collect();
+        let of_video: Vec<(&[u8], &[u8])> = self.keyframe(channel).collect();
         let first = u16::from_be_bytes([high, low]).wrapping_sub(of_video.len() as u16);
         let order = self.order(channel, replaced);
-        let mut bytes = BytesMut::with_capacity(self.keyframe.len());
+        let mut bytes = BytesMut::new();
         for (index, (head, payload)) in of_video.into_iter().enumerate() {
             let renumbered = order.and_then(|(layout, number)| renumbered(payload, layout, number));
             let payload = renumbered.as_deref().unwrap_or(payload);
@@ -54,9 +54,13 @@ impl Bridge {
         bytes.freeze()
     }
 
+    fn keyframe(&self, channel: u8) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.keyframe.iter().flat_map(move |piece| of_channel(piece, channel))
+    }
+
     /// The number that the copy is to have.
     fn order(&self, channel: u8, replaced: &[u8]) -> Option<(Layout, u32)> {
-        let sent = of_channel(&self.keyframe, channel).flat_map(|(_, payload)| whole_units(payload));
+        let sent = self.keyframe(channel).flat_map(|(_, payload)| whole_units(payload));
         let layout = sent.chain(self.h264.as_ref()?.iter().map(Vec::as_slice)).find_map(Layout::of)?;
         let slices = of_channel(replaced, channel).flat_map(|(_, payload)| match payload {
             [first, part, slice @ ..] if first & 0x1f == PART => {
@@ -126,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_keyframe_comes_right_before_what_follows_without_the_sound_between_its_packets() {
-        let keyframe = [packet(0, 7, 90_000, 1), packet(2, 9, 8_000, 2), packet(0, 8, 90_000, 3)].concat();
+        let keyframe =
+            [packet(0, 7, 90_000, 1), packet(2, 9, 8_000, 2), packet(0, 8, 90_000, 3)].map(Bytes::from).to_vec();
         let next = packet(0, 1, 2_000, 4);
         let wanted =
             [packet(0, u16::MAX, 2_000_u32.wrapping_sub(BEFORE), 1), packet(0, 0, 2_000_u32.wrapping_sub(BEFORE), 3)];
@@ -137,7 +142,7 @@ mod tests {
 
     #[test]
     fn it_has_the_time_of_the_picture_that_it_replaces_unless_that_is_long_ago() {
-        let bridge = Bridge { keyframe: packet(0, 7, 0, 1), h264: None };
+        let bridge = Bridge { keyframe: vec![packet(0, 7, 0, 1).into()], h264: None };
         let copy = |replaced| bridge.before(&packet(0, 6, replaced, 3), &packet(0, 9, 150_000, 4));
         assert_eq!([copy(139_200), copy(50_000)], [packet(0, 8, 139_200, 1), packet(0, 8, 147_000, 1)]);
     }
@@ -163,12 +168,12 @@ mod tests {
         let packings: [Packing<'_>; 3] =
             [&|slice| [&[0x65], slice].concat(), &|slice| [&[0x7c, 0x85], slice].concat(), &several];
         for (pack, announced) in packings.into_iter().zip([vec![SET.to_vec()], vec![SET.to_vec()], Vec::new()]) {
-            let bridge = Bridge { keyframe: with(&pack(&KEYFRAME[1..])), h264: Some(announced) };
+            let bridge = Bridge { keyframe: vec![with(&pack(&KEYFRAME[1..])).into()], h264: Some(announced) };
             let copy = bridge.before(&[with(&[0x09, 0x30]), with(LATER)].concat(), &with(LATER));
             assert_eq!(of_channel(&copy, 0).map(|(_, payload)| payload).collect::<Vec<_>>(), [pack(&wanted)]);
         }
         for length in 0..KEYFRAME.len() {
-            let bridge = Bridge { keyframe: with(&KEYFRAME[..length]), h264: Some(vec![SET.to_vec()]) };
+            let bridge = Bridge { keyframe: vec![with(&KEYFRAME[..length]).into()], h264: Some(vec![SET.to_vec()]) };
             assert!(!bridge.before(&with(&LATER[..length.min(LATER.len())]), &with(LATER)).is_empty());
         }
     }

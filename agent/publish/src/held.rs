@@ -2,10 +2,11 @@
 
 mod succession;
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
@@ -16,7 +17,6 @@ use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 pub(crate) use succession::take_over;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
@@ -28,6 +28,7 @@ use crate::recipe::{Connection, Recipe};
 use crate::ring::{MOST_BYTES, Ring, Start};
 use crate::video::{PacketKind, Video};
 
+/// At the plan, and so at what has become of the nodes.
 const LOOKED_EVERY: Duration = Duration::from_millis(100);
 
 /// What a node had read when it failed, and may not have recorded or passed on.
@@ -63,18 +64,27 @@ pub(crate) struct Held {
     ring: Ring,
     plan: Plan,
     legs: Vec<Leg>,
-    tasks: JoinSet<(LegId, Done)>,
+    tasks: JoinSet<Event>,
+    /// When its task was woken last.
+    now: Mono,
     /// When the packets came that the last node may not have passed on.
     wanted: Option<Mono>,
     /// When the camera went.
     gone: Option<Mono>,
 }
 
-enum Done {
-    Opened(NodeId, Result<Connection, Failed>),
-    Left(Left),
+enum Event {
+    /// Something has come from the camera.
+    Read,
+    /// The camera's connection is over.
+    Ended,
+    /// Of the leg at this index.
+    Leg(usize, Said),
+    Opened(LegId, NodeId, Result<Connection, Failed>),
+    Left(LegId, Left),
     /// The successor, for the time that this says.
     Called(Call, u32),
+    Look,
 }
 
 impl Held {
@@ -103,6 +113,7 @@ impl Held {
             recipe: Arc::new(recipe),
             ring,
             tasks: JoinSet::new(),
+            now,
             wanted: None,
             gone: None,
         }
@@ -110,76 +121,51 @@ impl Held {
 
     pub(crate) async fn run(mut self) -> io::Result<()> {
         self.call_successor(0);
-        let mut news = pin!(changed(self.publishing.settings.nodes.clone()));
         let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
         // All cameras at the same moments, so that the process is woken once for them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.take()?;
-        let mut heard = self.publishing.now();
+        let mut heard = self.now;
         let why = loop {
-            let now = self.publishing.now();
-            let (legs, ring) = (&mut self.legs, &self.ring);
-            let said = std::future::poll_fn(|cx| {
-                let ready = |(index, leg): (usize, &mut Leg)| match leg.poll(cx, ring, now) {
-                    Poll::Ready(said) => Some((index, said)),
-                    Poll::Pending => None,
-                };
-                legs.iter_mut().enumerate().find_map(ready).map_or(Poll::Pending, Poll::Ready)
-            });
-            let (camera, read, answers) = (&mut self.camera, &mut self.read, &mut self.answers);
-            let (mut camera, is_there) = (Pin::new(camera), self.gone.is_none());
-            let exchange = std::future::poll_fn(|cx| {
-                while !answers.is_empty()
-                    && let Poll::Ready(written) = poll_write_buf(camera.as_mut(), cx, answers)
-                {
-                    if !matches!(written, Ok(1..)) {
-                        answers.clear();
-                    }
-                }
-                if is_there { poll_read_buf(camera.as_mut(), cx, read) } else { Poll::Pending }
-            });
-            tokio::select! {
-                read = exchange => {
-                    let is_over = match read {
-                        Ok(0) | Err(_) => true,
-                        Ok(_) => self.take()?,
-                    };
-                    if !is_over {
-                        heard = self.publishing.now();
+            let Self { camera, read, answers, legs, ring, tasks, now, gone, .. } = &mut self;
+            let event = tokio::select! {
+                event = poll_fn(|cx| poll_camera(cx, camera, answers, gone.is_none().then_some(read))) => event,
+                event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
+                Some(Ok(event)) = tasks.join_next() => event,
+                _ = looks.tick() => Event::Look,
+                () = &mut superseded => break "another one publishes".to_owned(),
+            };
+            self.now = self.publishing.now();
+            match event {
+                Event::Read => {
+                    heard = self.now;
+                    self.take()?;
+                    if self.gone.is_none() {
                         continue;
                     }
-                    self.gone = Some(self.publishing.now());
-                    self.legs.iter_mut().for_each(Leg::hurry);
-                    self.send();
                 }
-                (index, said) = said => self.hear(index, said),
-                Some(Ok((id, done))) = self.tasks.join_next() => match done {
-                    Done::Opened(node, opened) => self.opened(id, node, opened),
-                    Done::Left(left) => self.plan.closed(id, left, self.publishing.now()),
-                    Done::Called(call, tries) => match self.give(call).await {
-                        Ok(()) => return Ok(()),
-                        Err(error) => {
-                            tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
-                            self.call_successor(tries + 1);
-                        }
-                    },
+                Event::Ended => self.finish(),
+                Event::Leg(index, said) => self.hear(index, said),
+                Event::Opened(id, node, opened) => self.opened(id, node, opened),
+                Event::Left(id, left) => self.plan.closed(id, left, self.now),
+                Event::Called(call, tries) => match self.give(call).await {
+                    Ok(()) => return Ok(()),
+                    Err(error) => {
+                        tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
+                        self.call_successor(tries + 1);
+                    }
                 },
-                () = &mut superseded => break "another one publishes".to_owned(),
-                nodes = &mut news => news.set(changed(nodes)),
-                _ = looks.tick() => self.send(),
+                Event::Look => self.send(),
             }
             if let Some(why) = self.follow_plan() {
                 break why.to_string();
             }
-            if self.gone.is_none() && self.publishing.now().since(heard) >= SILENT_FOR {
-                break "it is silent".to_owned();
-            }
-            if let Some(since) = self.gone
-                && (self.owner().is_some_and(|leg| leg.is_done(&self.ring))
-                    || self.publishing.now().since(since) >= LAST_PACKETS)
-            {
-                break "it has left".to_owned();
+            let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.ring));
+            match self.gone {
+                None if self.now.since(heard) >= SILENT_FOR => break "it is silent".to_owned(),
+                Some(since) if is_all_read || self.now.since(since) >= LAST_PACKETS => break "it has left".to_owned(),
+                _ => {}
             }
         };
         tracing::info!(path = self.claim.path, client = %self.recipe.client, why, "a camera publishes no more");
@@ -188,11 +174,11 @@ impl Held {
         Ok(())
     }
 
-    /// Takes what has come from the camera. True when it says that it leaves.
-    fn take(&mut self) -> io::Result<bool> {
+    /// Takes what has come from the camera.
+    fn take(&mut self) -> io::Result<()> {
         let mut is_over = false;
         loop {
-            self.keep_packets(self.publishing.now());
+            self.keep_packets(self.now);
             match self.read.first() {
                 None | Some(b'$') => break,
                 // Some clients send empty lines between messages.
@@ -211,7 +197,17 @@ impl Held {
             self.read.reserve(PIECE);
         }
         self.send();
-        Ok(is_over)
+        if is_over {
+            self.finish();
+        }
+        Ok(())
+    }
+
+    /// The camera has left: its nodes are asked at once whether they have read everything.
+    fn finish(&mut self) {
+        self.gone = Some(self.now);
+        self.legs.iter_mut().for_each(Leg::hurry);
+        self.send();
     }
 
     /// Whole packets with which what was read begins, and which came then.
@@ -266,10 +262,9 @@ impl Held {
     }
 
     fn send(&mut self) {
-        let now = self.publishing.now();
         for index in (0..self.legs.len()).rev() {
             let leg = &mut self.legs[index];
-            let sent = leg.send(&self.ring, now);
+            let sent = leg.send(&self.ring, self.now);
             if leg.left_out > 0 && self.plan.owner() == Some(leg.id) {
                 self.publishing.sums().lost_bytes += std::mem::take(&mut leg.left_out);
             }
@@ -293,7 +288,7 @@ impl Held {
                 let leg = self.legs.remove(index);
                 tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "a node has a camera no more");
                 if !is_owner {
-                    return self.plan.closed(leg.id, Left::Free, self.publishing.now());
+                    return self.plan.closed(leg.id, Left::Free, self.now);
                 }
                 self.wanted = Some(self.may_lack(&leg));
                 let (publishing, recipe) = (Arc::clone(&self.publishing), Arc::clone(&self.recipe));
@@ -304,7 +299,7 @@ impl Held {
                         Some(node) => recipe.left(&publishing, &node).await,
                         None => Left::Gone,
                     };
-                    (leg.id, Done::Left(left))
+                    Event::Left(leg.id, left)
                 });
             }
         }
@@ -312,13 +307,12 @@ impl Held {
 
     /// When the first packet came that a node may not have passed on.
     fn may_lack(&self, leg: &Leg) -> Mono {
-        let now = self.publishing.now();
-        let unread = self.ring.came(leg.has_read()).unwrap_or(now);
+        let unread = self.ring.came(leg.has_read()).unwrap_or(self.now);
         Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
     }
 
     fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, Failed>) {
-        let now = self.publishing.now();
+        let now = self.now;
         let connection = match opened {
             Ok(connection) => connection,
             Err(why) => {
@@ -341,7 +335,7 @@ impl Held {
 
     /// Why the camera has to go, if it has to.
     fn follow_plan(&mut self) -> Option<Why> {
-        let now = self.publishing.now();
+        let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
         let ranked = || self.publishing.ranked(&self.claim.path);
         let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
@@ -360,7 +354,7 @@ impl Held {
         self.tasks.spawn(async move {
             let opened = timeout(OPENS_WITHIN, recipe.repeat(&publishing, &node)).await;
             let opened = opened.unwrap_or_else(|_| Err(Failed::Unreachable("it does not answer".to_owned())));
-            (id, Done::Opened(node.id, opened))
+            Event::Opened(id, node.id, opened)
         });
     }
 
@@ -369,10 +363,26 @@ impl Held {
     }
 }
 
-/// Owns its receiver, so that it can wait over many packets.
-async fn changed<T>(mut receiver: watch::Receiver<T>) -> watch::Receiver<T> {
-    if receiver.changed().await.is_err() {
-        std::future::pending::<()>().await;
+/// Writes what the camera is owed, and reads from it unless it has gone.
+fn poll_camera(
+    cx: &mut Context<'_>,
+    camera: &mut Socket,
+    answers: &mut BytesMut,
+    read: Option<&mut BytesMut>,
+) -> Poll<Event> {
+    while !answers.is_empty()
+        && let Poll::Ready(written) = poll_write_buf(Pin::new(camera), cx, answers)
+    {
+        if !matches!(written, Ok(1..)) {
+            answers.clear();
+        }
     }
-    receiver
+    let Some(read) = read else { return Poll::Pending };
+    poll_read_buf(Pin::new(camera), cx, read).map(|read| if let Ok(1..) = read { Event::Read } else { Event::Ended })
+}
+
+fn poll_legs(cx: &mut Context<'_>, legs: &mut [Leg], ring: &Ring, now: Mono) -> Poll<Event> {
+    let mut polled =
+        legs.iter_mut().enumerate().map(|(index, leg)| leg.poll(cx, ring, now).map(|said| Event::Leg(index, said)));
+    polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
 }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use mtxfleet_connection::Socket;
 use mtxfleet_relay::message::parse;
 use mtxfleet_wire::Mono;
 use rtsp_types::Message;
@@ -130,20 +131,15 @@ impl Leg {
             }
             // Behind the first, a keyframe or a question may have to come.
             let most = if self.next < ring.begin() || self.wants_to_ask(now) { 1 } else { usize::MAX };
-            let socket = Pin::new(&mut self.connection.socket);
-            let is_all_written = self.first.is_empty() && self.next == ring.end();
-            let written = if is_all_written {
-                socket.poll_flush(cx).map_ok(|()| 0)
-            } else {
-                let pieces = std::iter::once(IoSlice::new(&self.first)).chain(ring.pieces(self.next));
-                socket.poll_write_vectored(cx, &pieces.take(most).collect::<Vec<_>>())
-            };
+            let first = (!self.first.is_empty()).then(|| IoSlice::new(&self.first));
+            let pieces = first.into_iter().chain(ring.pieces(self.next)).take(most);
+            let written = write_or_flush(cx, Pin::new(&mut self.connection.socket), pieces);
             let Poll::Ready(written) = written? else {
                 self.full_since.get_or_insert(now);
                 return Ok(());
             };
             self.full_since = None;
-            if is_all_written {
+            if written == 0 {
                 return Ok(());
             }
             let of_first = written.min(self.first.len());
@@ -202,9 +198,23 @@ impl Leg {
     }
 }
 
+/// 0 where there are no pieces, and all that was written before is on its way.
+fn write_or_flush<'a>(
+    cx: &mut Context<'_>,
+    socket: Pin<&mut Socket>,
+    mut pieces: impl Iterator<Item = IoSlice<'a>>,
+) -> Poll<io::Result<usize>> {
+    match (pieces.next(), pieces.next()) {
+        (None, _) => socket.poll_flush(cx).map_ok(|()| 0),
+        // A frame, as a rule: it needs no list.
+        (Some(only), None) => socket.poll_write(cx, &only),
+        (Some(one), Some(two)) => socket.poll_write_vectored(cx, &Vec::from_iter([one, two].into_iter().chain(pieces))),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use mtxfleet_connection::{Counted, Socket};
+    use mtxfleet_connection::Counted;
     use mtxfleet_wire::NodeId;
     use tokio::io::AsyncReadExt as _;
 

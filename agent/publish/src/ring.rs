@@ -98,7 +98,8 @@ impl Ring {
     /// A picture begins with the next packet. `is_late`: it is shown before one that has come.
     pub fn begin_frame(&mut self, now: Mono, is_late: bool) {
         if let Some(keyframe) = self.keyframe_begun.take() {
-            self.bridge.keyframe = self.copy(keyframe);
+            let chunks = self.chunks.range(self.around(keyframe)..);
+            self.bridge.keyframe = chunks.map(|chunk| chunk.bytes.clone()).collect();
         }
         if !is_late {
             self.frames.push_back(Frame { at: self.end, came: now, is_keyframe: false });

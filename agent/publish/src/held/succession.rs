@@ -12,7 +12,7 @@ use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
 
-use super::{Done, Held};
+use super::{Event, Held};
 use crate::Publishing;
 use crate::recipe::{self, Recipe};
 
@@ -38,7 +38,7 @@ impl Held {
         // What goes through TLS, at either end, stays here.
         if file(&self.camera).is_some() && self.legs.iter().all(|leg| file(&leg.connection.socket).is_some()) {
             let successor = self.publishing.settings.successor.clone();
-            self.tasks.spawn(async move { (0, Done::Called(successor.call(&Errand::Camera, tries).await, tries)) });
+            self.tasks.spawn(async move { Event::Called(successor.call(&Errand::Camera, tries).await, tries) });
         }
     }
 
@@ -49,7 +49,7 @@ impl Held {
         };
         let files = file(&self.camera).zip(file(&leg.connection.socket));
         let files: [_; 2] = files.ok_or_else(|| io::Error::other("its node speaks TLS"))?.into();
-        let (now, recipe) = (self.publishing.now(), &self.recipe);
+        let (now, recipe) = (self.now, &self.recipe);
         let told = Told {
             client: recipe.client,
             announce: recipe::bytes(&recipe.announce),
@@ -89,7 +89,7 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
     (connection.read, connection.session) = (told.node_read[..].into(), told.node_session);
     call.take().await?;
     let mut held = Held::new(publishing, camera, BytesMut::new(), recipe, connection);
-    let (now, mut kept) = (publishing.now(), &kept[..]);
+    let (now, mut kept) = (held.now, &kept[..]);
     for (age, length) in told.kept {
         held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
         held.keep_packets(Mono(now.0.saturating_sub(age)));
