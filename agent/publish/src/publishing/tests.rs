@@ -46,7 +46,10 @@ async fn node(answer: &'static str) -> Node {
 
 /// A camera's end of a connection that is served.
 async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
-    let nodes = watch::channel(Arc::new(vec![node(answer).await])).1;
+    connect_among(watch::channel(Arc::new(vec![node(answer).await])).1)
+}
+
+fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
     let publishing = Publishing::new(PublishSettings {
         nodes,
         send_proxy: false,
@@ -118,4 +121,28 @@ async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it()
     assert!(publishing.holds("cam1") && !later.superseded.is_cancelled());
     drop(later);
     assert!(!publishing.holds("cam1"));
+}
+
+#[tokio::test]
+async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its_teardown() {
+    let (first, next) = (node(ACCEPTS).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, served) = connect_among(known);
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next.clone()]));
+        while publishing.status().moved == 0 {
+            tokio::task::yield_now().await;
+        }
+        camera.write_all(b"$\0\0\x01a").await.unwrap();
+        let mut back = [0; 5];
+        camera.read_exact(&mut back).await.unwrap();
+        assert_eq!((&back, publishing.load.of(&next.id)), (b"$\0\0\x01a", 1));
+        assert!(ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "), "the older node is not heard");
+        served.await.unwrap();
+    };
+    timeout(Duration::from_secs(10), all).await.expect("in time");
+    assert_eq!(publishing.status(), Status { moved: 1, ..Status::default() });
 }
