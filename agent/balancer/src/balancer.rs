@@ -71,6 +71,15 @@ pub struct SavedFleet {
     following: Following,
 }
 
+impl SavedFleet {
+    /// At the start of a process to which so many agents were `named`; nothing where none was saved.
+    pub fn read(dir: &Path, named: usize) -> Self {
+        let text = std::fs::read_to_string(dir.join("known.json")).unwrap_or_default();
+        let saved: Self = serde_json::from_str(&text).unwrap_or_default();
+        Self { fleet: saved.fleet.after_start(named), ..saved }
+    }
+}
+
 #[derive(Debug)]
 pub struct Balancer {
     frontends: Frontends,
@@ -107,18 +116,18 @@ impl Balancer {
         let failed = |error| Error::Folder(dir.clone(), error);
         std::fs::create_dir_all(&dir).map_err(failed)?;
         let dir = dir.canonicalize().map_err(failed)?;
-        let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
         let certificate = certificate_of(&frontends).map_err(Error::Certificate)?;
-        let mut known: SavedFleet = serde_json::from_str(&read("known.json")).unwrap_or_default();
-        known.fleet = known.fleet.after_start(agents.len());
         let of_rtsp = RtspSettings {
+            name: frontends.name.clone(),
+            agents: agents.clone(),
+            token: token.clone(),
             worker_token_file,
             binds: frontends.rtsp().filter(|_| !frontends.rtsp_by_haproxy).collect(),
             certificate: frontends.tls.as_ref().map(|tls| tls.certificate.clone()),
             send_proxy: frontends.send_proxy,
             max_connections: frontends.max_connections,
             metrics,
-            ..RtspSettings::new(&frontends.name, &agents, token.clone()).map_err(failed)?
+            program: RtspSettings::this_program().map_err(failed)?,
         };
         let program = Program::new(&haproxy, &dir);
         Ok(Self {
@@ -130,8 +139,8 @@ impl Balancer {
             hashes_ids: program.hashes_ids(),
             program,
             rtsp: Process::new(rtsp, &dir, of_rtsp),
-            known,
-            servers: live::servers(&read("servers.state")),
+            known: SavedFleet::read(&dir, agents.len()),
+            servers: live::servers(&std::fs::read_to_string(dir.join("servers.state")).unwrap_or_default()),
             started: Instant::now(),
             has_run: false,
             reloaded: None,

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use mtxfleet_connection::{Call, Counted, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE, basic, path};
+use mtxfleet_relay::message::parse;
 use mtxfleet_relay::{Joined, Shared, Viewer};
 use mtxfleet_wire::StreamName;
-use rtsp_types::{Message, Method, ParseError, Request, Response, StatusCode, headers};
+use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -24,9 +25,6 @@ const SILENT_FOR: Duration = Duration::from_secs(20);
 
 /// A node may wait for a camera's keyframe before it answers.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
-
-/// A request or an answer with its body.
-const LARGEST_MESSAGE: usize = 64 * 1024;
 
 /// How far behind a viewer may be who wants the newest pictures, unless he says it.
 const LATEST: Duration = Duration::from_secs(2);
@@ -72,7 +70,7 @@ struct Admitted {
 }
 
 impl Admitted {
-    /// `None` where others could not be served with his login.
+    /// `None` where it is no viewer, or others could not be served with his login.
     fn by(request: &Request<Vec<u8>>, wish: &Wish, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
         let login = match request.header(&headers::AUTHORIZATION) {
             Some(shown) => Some(basic(shown.as_str())?),
@@ -80,7 +78,8 @@ impl Admitted {
         };
         let others = wish.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
         let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
-        Some(Self { stream: StreamName::new(wish.path.as_str()).ok()?, access, own, latest: wish.latest() })
+        let stream = StreamName::new(wish.path.as_str()).ok().filter(|_| wish.is_of_viewer())?;
+        Some(Self { stream, access, own, latest: wish.latest() })
     }
 }
 
@@ -92,7 +91,7 @@ struct Asked {
 }
 
 /// What a request is about.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default)]
 struct Wish {
     path: String,
     query: String,
@@ -131,25 +130,22 @@ impl Gate {
         let mut asked: Option<Asked> = None;
         loop {
             let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
-            let wish = request.as_ref().map(Wish::of);
-            let key = wish.as_ref().map(Wish::key).unwrap_or_default();
+            let wish = request.as_ref().map(Wish::of).unwrap_or_default();
             let mut node = match asked.take() {
                 Some(node) => node,
-                None => match self.nodes.connect(&key, client.ends.1).await {
+                None => match self.nodes.connect(&wish.key(), client.ends.1).await {
                     Ok((link, counted)) => Asked { link, read: BytesMut::new(), _counted: counted },
                     Err(_) => return client.socket.write_all(UNAVAILABLE).await,
                 },
             };
-            let (Some(request), Some(wish)) = (request.filter(is_question), wish) else {
+            let Some(request) = request.filter(is_question) else {
                 return self.pass_on(client, node).await;
             };
             node.link.write_all(&client.read[..length]).await?;
             let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
             status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
             if request.method() == Method::Describe && status == Some(StatusCode::Ok) {
-                let joining = async {
-                    self.join(Admitted::by(&request, &wish, client.ends).filter(|_| wish.is_of_viewer())?).await
-                };
+                let joining = async { self.join(Admitted::by(&request, &wish, client.ends)?).await };
                 let Some((joined, viewer, present)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
                 else {
                     client.read.advance(length);
@@ -209,13 +205,11 @@ async fn next_request(
         while matches!(client.read.first(), Some(b'\r' | b'\n')) {
             client.read.advance(1);
         }
-        if !client.read.is_empty() {
-            match Message::<Vec<u8>>::parse(&client.read[..]) {
-                Ok((Message::Request(request), length)) => return Ok(Some((Some(request), length))),
-                Err(ParseError::Incomplete(_)) if client.read.len() < LARGEST_MESSAGE => {}
-                _ if client.read.windows(9).any(|part| part == b" RTSP/1.0") => return Ok(Some((None, 0))),
-                _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "that is no RTSP")),
-            }
+        match parse(&client.read) {
+            Ok(Some((Message::Request(request), length))) => return Ok(Some((Some(request), length))),
+            Ok(None) => {}
+            _ if client.read.windows(9).any(|part| part == b" RTSP/1.0") => return Ok(Some((None, 0))),
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "that is no RTSP")),
         }
         let node_ends = async {
             match &mut asked {
@@ -233,9 +227,11 @@ async fn next_request(
 /// The status of the node's next answer, how many tracks it describes, and its length.
 async fn next_answer(node: &mut Asked) -> io::Result<(Option<StatusCode>, usize, usize)> {
     loop {
-        match Message::<Vec<u8>>::parse(&node.read[..]) {
-            Ok((Message::Response(answer), length)) => return Ok((Some(answer.status()), tracks(&answer), length)),
-            Err(ParseError::Incomplete(_)) if node.read.len() < LARGEST_MESSAGE => {}
+        match parse(&node.read) {
+            Ok(Some((Message::Response(answer), length))) => {
+                return Ok((Some(answer.status()), tracks(&answer), length));
+            }
+            Ok(None) => {}
             // Whoever asked may make something of it.
             _ => return Ok((None, 0, node.read.len())),
         }

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -59,12 +58,9 @@ impl Nodes {
         Arc::new(nodes)
     }
 
-    /// Hears the agents for ever. Begins with what `mtxfleet balancer` wrote down.
-    pub(super) async fn follow(&self, mut agents: Agents, named: usize, dir: &Path) {
-        let known = std::fs::read_to_string(dir.join("known.json")).unwrap_or_default();
-        let known: crate::balancer::SavedFleet = serde_json::from_str(&known).unwrap_or_default();
-        let (mut fleet, began) = (known.fleet.after_start(named), Instant::now());
-        let mut said = HashMap::new();
+    /// Hears the agents for ever.
+    pub(super) async fn follow(&self, mut agents: Agents, mut fleet: Fleet) {
+        let (mut said, began) = (HashMap::new(), Instant::now());
         self.tell(&fleet, &said, |_| true);
         let mut ticks = interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -34,7 +34,7 @@ pub struct Bind {
 }
 
 /// What the process is given on its standard input.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RtspSettings {
     /// Of this balancer: its streams are read as worker `NAME.STREAM`.
     pub name: String,
@@ -53,25 +53,10 @@ pub struct RtspSettings {
 }
 
 impl RtspSettings {
-    /// With no address to listen at.
-    ///
-    /// # Errors
-    /// When this program's own file cannot be found.
-    pub fn new(name: &str, agents: &[String], token: Option<String>) -> io::Result<Self> {
-        // Also where the file was replaced since.
+    /// What tells this program's file from another, also where it was replaced since.
+    pub(crate) fn this_program() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
-        Ok(Self {
-            name: name.to_owned(),
-            agents: agents.to_vec(),
-            token,
-            worker_token_file: None,
-            binds: Vec::new(),
-            certificate: None,
-            send_proxy: false,
-            max_connections: None,
-            metrics: None,
-            program: format!("{}-{}-{}", file.ino(), file.len(), file.mtime()),
-        })
+        Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
     }
 
     pub(super) fn identity(&self) -> io::Result<String> {

@@ -23,11 +23,12 @@ use super::any_agent;
 use super::gate::{Client, Gate, Totals};
 use super::nodes::Nodes;
 use super::process::{Bind, RtspSettings, Who};
-use super::record::Teller;
+use super::record;
 use super::succession::{self, Calls};
 use super::tls::Certificate;
 use super::upstream::Viewers;
 use crate::agents::Agents;
+use crate::balancer::SavedFleet;
 
 /// As HAProxy's own at the start: nobody is sent away while no node is known yet.
 const HEAR_FIRST: Duration = Duration::from_secs(3);
@@ -63,8 +64,8 @@ struct Server {
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy));
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
-    let (following, named, folder) = (Arc::clone(&nodes), settings.agents.len(), dir.to_owned());
-    tokio::spawn(async move { following.follow(agents, named, &folder).await });
+    let (following, known) = (Arc::clone(&nodes), SavedFleet::read(dir, settings.agents.len()));
+    tokio::spawn(async move { following.follow(agents, known.fleet).await });
     _ = tokio::time::timeout(HEAR_FIRST, nodes.are_known()).await;
 
     let to_agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -94,7 +95,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
         tracing::info!(connections = connections.len(), "this process takes no new connections");
         connections.wait().await;
     };
-    Teller::new(&settings, &server.gate, &server.publishing, &agents_url)?.during(serving).await;
+    record::tell_during(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
     tracing::info!("the last connection has ended, or is another process's");
     Ok(())
 }
@@ -291,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_camera_beyond_the_most_connections_is_refused_and_counted() -> io::Result<()> {
-        let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::new("lb-1", &[], None)? };
+        let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::default() };
         let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let bind = Bind { address: listener.local_addr()?, who: Who::Cameras, tls: false };

@@ -37,6 +37,10 @@ impl Access {
     fn credentials(&self) -> Option<Credentials> {
         self.login.clone().map(|(user, password)| Credentials { user, password })
     }
+
+    fn pass(&self, rtsp: String) -> Pass {
+        Pass { rtsp, is_tunnel: false, login: self.credentials(), query: self.query.clone() }
+    }
 }
 
 /// Logins reach no log.
@@ -125,9 +129,9 @@ impl Upstream {
         let nodes = &self.viewers.nodes;
         let (node, access) = {
             let mut streams = self.viewers.lock();
-            let stream = streams.get_mut(&self.stream).ok_or_else(|| io::Error::other("nobody watches it any more"))?;
-            let access = stream.viewers.last().map(|viewer| viewer.access.clone());
-            let access = access.ok_or_else(|| io::Error::other("nobody watches it any more"))?;
+            let watched =
+                streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
+            let (access, stream) = watched.ok_or_else(|| io::Error::other("nobody watches it any more"))?;
             let node = match named {
                 Some(node) => {
                     stream.last = node.parse().ok().map(|node| (node, Instant::now()));
@@ -137,18 +141,18 @@ impl Upstream {
             };
             (node, access)
         };
-        let pass =
-            |rtsp: String| Pass { rtsp, is_tunnel: false, login: access.credentials(), query: access.query.clone() };
         // An order has the name that a node says of itself.
         let address = match node.parse() {
             Ok(address) => Some(address),
             Err(_) => tokio::net::lookup_host(&node).await?.next(),
         };
         let (way, told) = (nodes.way_to(address)?, nodes.told(access.client));
-        let Some(address) = address.filter(|_| way != Way::Plain || told.is_some()) else { return Ok(pass(node)) };
+        let Some(address) = address.filter(|_| way != Way::Plain || told.is_some()) else {
+            return Ok(access.pass(node));
+        };
         let server = node::open(address, &way, told).await;
         let tunnel = open_tunnel(server.inspect_err(|_| nodes.failed(address))?).await?;
-        Ok(Pass { is_tunnel: true, ..pass(tunnel.to_string()) })
+        Ok(Pass { is_tunnel: true, ..access.pass(tunnel.to_string()) })
     }
 
     fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
@@ -168,10 +172,7 @@ impl Entrance for Upstream {
 
     fn viewer(&self) -> Option<(Pass, IpAddr)> {
         let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
-        Some((
-            Pass { rtsp: String::new(), is_tunnel: false, login: access.credentials(), query: access.query },
-            access.client.ip(),
-        ))
+        Some((access.pass(String::new()), access.client.ip()))
     }
 
     fn refused(&self, pass: &Pass) {
