@@ -21,6 +21,7 @@ mod backend;
 mod places;
 mod server;
 
+use server::Kind;
 pub use server::LiveServer;
 
 /// The second line of each rendered `agent-send`, after the poller's name (for a server that was added while HAProxy ran the last
@@ -205,6 +206,21 @@ impl Haproxy {
         Ok(out)
     }
 
+    /// Those that are there: the name of each one's setting, and of its backend.
+    fn frontends(&self) -> impl Iterator<Item = (&'static str, &'static str, Kind, &Frontend)> {
+        let distribution = self.distribution.as_ref();
+        let all = [
+            ("ingestion", backend::INGESTION, Kind::Rtsp, self.ingestion.as_ref()),
+            ("distribution.rtsp", backend::RTSP, Kind::Rtsp, distribution.map(|all| &all.rtsp)),
+            ("distribution.hls", backend::HLS, Kind::Http, distribution.and_then(|all| all.hls.as_ref())),
+            ("distribution.whep", backend::WHEP, Kind::Http, distribution.and_then(|all| all.whep.as_ref())),
+            ("rtmp.ingestion", backend::INGESTION_RTMP, Kind::Rtsp, self.rtmp.ingestion.as_ref()),
+            ("rtmp.distribution", backend::RTMP, Kind::Rtsp, self.rtmp.distribution.as_ref()),
+            ("agents", backend::AGENTS, Kind::Http, self.agents.as_ref()),
+        ];
+        all.into_iter().filter_map(|(setting, backend, kind, frontend)| Some((setting, backend, kind, frontend?)))
+    }
+
     fn render_head(&self, out: &mut String) {
         out.push_str("global\n");
         out.push_str("    log stdout format raw local0 notice\n");
@@ -245,26 +261,17 @@ impl Haproxy {
         }
         setting::positive("agent_interval", self.agent_interval)?;
         setting::positive("check_interval", self.check_interval)?;
-        let mut frontends = Vec::new();
-        frontends.extend(self.ingestion.as_ref().map(|frontend| ("ingestion", frontend)));
-        if let Some(distribution) = &self.distribution {
-            frontends.push(("distribution.rtsp", &distribution.rtsp));
-            frontends.extend(distribution.hls.as_ref().map(|frontend| ("distribution.hls", frontend)));
-            frontends.extend(distribution.whep.as_ref().map(|frontend| ("distribution.whep", frontend)));
-            if !(101..=10_000).contains(&distribution.balance_factor) {
-                return invalid("distribution.balance_factor", "give 101 to 10000 percent, such as 150");
-            }
+        if self.distribution.as_ref().is_some_and(|frontends| !(101..=10_000).contains(&frontends.balance_factor)) {
+            return invalid("distribution.balance_factor", "give 101 to 10000 percent, such as 150");
         }
-        frontends.extend(self.rtmp.ingestion.as_ref().map(|frontend| ("rtmp.ingestion", frontend)));
-        frontends.extend(self.rtmp.distribution.as_ref().map(|frontend| ("rtmp.distribution", frontend)));
-        frontends.extend(self.agents.as_ref().map(|frontend| ("agents", frontend)));
-        if frontends.is_empty() {
+        let mut listeners = Vec::new();
+        for (name, .., frontend) in self.frontends() {
+            Self::check_servers(name, &frontend.servers)?;
+            listeners.push((name, frontend.bind));
+        }
+        if listeners.is_empty() {
             return invalid("ingestion, distribution", "give at least one of them, or there is nothing to balance");
         }
-        for (name, frontend) in &frontends {
-            Self::check_servers(name, &frontend.servers)?;
-        }
-        let mut listeners: Vec<_> = frontends.iter().map(|(name, frontend)| (*name, frontend.bind)).collect();
         if let Some(tls) = &self.tls {
             setting::word("tls.certificate", &tls.certificate)?;
             let beside = [

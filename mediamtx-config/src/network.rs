@@ -3,58 +3,35 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
+
 /// All addresses that begin with the same bits. An IPv4 address inside of IPv6 (`::ffff:10.0.0.1`) is the IPv4 one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    is_ipv6: bool,
-    /// The address, its last bit the lowest; those behind the prefix are 0.
-    bits: u128,
-    prefix: u8,
-}
+pub struct Network(IpNet);
 
 impl Network {
-    const fn width(is_ipv6: bool) -> u8 {
-        if is_ipv6 { 128 } else { 32 }
-    }
-
-    const fn new(is_ipv6: bool, bits: u128, prefix: u8) -> Self {
-        let host = Self::width(is_ipv6) - prefix;
-        let mask = if host == 128 { 0 } else { u128::MAX << host };
-        Self { is_ipv6, bits: bits & mask, prefix }
-    }
-
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.covers(&Self::from(address))
-    }
-
-    fn covers(&self, other: &Self) -> bool {
-        self.is_ipv6 == other.is_ipv6
-            && self.prefix <= other.prefix
-            && Self::new(self.is_ipv6, other.bits, self.prefix) == *self
+        self.0.contains(&address.to_canonical())
     }
 
     /// This network but for the addresses in `hole`, as few networks as that takes.
     #[must_use]
     pub fn without(&self, hole: &Self) -> Vec<Self> {
-        if hole.covers(self) {
+        if hole.0.contains(&self.0) {
             return Vec::new();
         }
-        if !self.covers(hole) {
+        if !self.0.contains(&hole.0) {
             return vec![*self];
         }
-        let half = self.prefix + 1;
-        let upper = self.bits | 1 << (Self::width(self.is_ipv6) - half);
-        [self.bits, upper].into_iter().flat_map(|bits| Self::new(self.is_ipv6, bits, half).without(hole)).collect()
+        let halves = self.0.subnets(self.0.prefix_len() + 1).into_iter().flatten();
+        halves.flat_map(|half| Self(half).without(hole)).collect()
     }
 }
 
 impl From<IpAddr> for Network {
     fn from(address: IpAddr) -> Self {
-        match address.to_canonical() {
-            IpAddr::V4(address) => Self::new(false, u128::from(address.to_bits()), 32),
-            IpAddr::V6(address) => Self::new(true, address.to_bits(), 128),
-        }
+        Self(address.to_canonical().into())
     }
 }
 
@@ -62,32 +39,21 @@ impl FromStr for Network {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no network; write for example \"10.1.0.0/16\", or one address");
-        let (address, prefix) = match text.split_once('/') {
-            Some((address, prefix)) => (address, Some(prefix.parse::<u8>().map_err(|_| wrong())?)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.parse().map_err(|_| wrong())?;
-        let whole = Self::from(address);
-        match prefix {
-            None => Ok(whole),
-            // A prefix is of the address as it is written.
-            Some(prefix) if address.is_ipv6() == whole.is_ipv6 && prefix <= whole.prefix => {
-                Ok(Self::new(whole.is_ipv6, whole.bits, prefix))
+        let network = || match text.split_once('/') {
+            None => text.parse::<IpAddr>().ok().map(Self::from),
+            Some((address, prefix)) => {
+                // A prefix is of the address as it is written.
+                let address = address.parse().ok().filter(|address: &IpAddr| *address == address.to_canonical())?;
+                Some(Self(IpNet::new(address, prefix.parse().ok()?).ok()?.trunc()))
             }
-            Some(_) => Err(wrong()),
-        }
+        };
+        network().ok_or_else(|| format!("{text:?} is no network; write for example \"10.1.0.0/16\", or one address"))
     }
 }
 
 impl std::fmt::Display for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let address: IpAddr = if self.is_ipv6 {
-            std::net::Ipv6Addr::from_bits(self.bits).into()
-        } else {
-            std::net::Ipv4Addr::from_bits(self.bits as u32).into()
-        };
-        write!(f, "{address}/{}", self.prefix)
+        self.0.fmt(f)
     }
 }
 

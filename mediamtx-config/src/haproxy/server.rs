@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::net::SocketAddr;
 
-use super::{DistributionFrontends, Frontend, HAS_WEIGHTS, Haproxy, Server, backend};
+use super::{DistributionFrontends, HAS_WEIGHTS, Haproxy, Server, backend};
 use crate::setting;
 
 /// One server of one backend, as a HAProxy that runs is told of it (its Management Guide, 9.3, `add server`).
@@ -37,22 +37,11 @@ impl Haproxy {
     /// Every server of every list, as [`Haproxy::render`] writes it, but for those whose address is a name.
     #[must_use]
     pub fn live_servers(&self) -> Vec<LiveServer> {
-        let distribution = self.distribution.as_ref();
-        let agents = distribution.and_then(DistributionFrontends::agents);
-        let of = |frontend: Option<&Frontend>| frontend.map(|frontend| frontend.servers.clone());
-        let backends = [
-            (backend::INGESTION, of(self.ingestion.as_ref()), Kind::Rtsp),
-            (backend::RTSP, of(distribution.map(|frontends| &frontends.rtsp)), Kind::Rtsp),
-            (backend::HLS, of(distribution.and_then(|frontends| frontends.hls.as_ref())), Kind::Http),
-            (backend::WHEP, of(distribution.and_then(|frontends| frontends.whep.as_ref())), Kind::Http),
-            (backend::PLAYERS, agents, Kind::Agent),
-            (backend::INGESTION_RTMP, of(self.rtmp.ingestion.as_ref()), Kind::Rtsp),
-            (backend::RTMP, of(self.rtmp.distribution.as_ref()), Kind::Rtsp),
-            (backend::AGENTS, of(self.agents.as_ref()), Kind::Http),
-        ];
+        let agents = self.distribution.as_ref().and_then(DistributionFrontends::agents).unwrap_or_default();
+        let backends = self.frontends().map(|(_, backend, kind, frontend)| (backend, &frontend.servers, kind));
         let mut live = Vec::new();
-        for (backend, servers, kind) in backends {
-            for (server, id) in self.with_ids(&servers.unwrap_or_default()) {
+        for (backend, servers, kind) in backends.chain([(backend::PLAYERS, &agents, Kind::Agent)]) {
+            for (server, id) in self.with_ids(servers) {
                 let Ok(address) = server.address.parse() else { continue };
                 let (name, agent, tls) = (server.name.clone(), server.agent, server.tls);
                 let is_verified = server.trusted.is_some();
