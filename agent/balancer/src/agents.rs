@@ -109,7 +109,7 @@ impl Agents {
         let facts = view.members.iter_mut().filter_map(|member| member.facts.as_mut());
         let named: Vec<&mut NodeFacts> = facts.filter(has_name).collect();
         let look_up = |name: String| async move { lookup_host(name).await.ok()?.next() };
-        self.addresses.extend(all_at_once(named.iter().map(|facts| facts.rtsp.clone()), look_up).await);
+        self.addresses.extend(look_up_all(named.iter().map(|facts| facts.rtsp.clone()), look_up).await);
         for facts in named {
             if let Some(address) = self.addresses.get(&facts.rtsp) {
                 facts.rtsp = address.to_string();
@@ -120,7 +120,7 @@ impl Agents {
 }
 
 /// What these names lead to, as far as that is known in time.
-async fn all_at_once<F: Future<Output = Option<SocketAddr>> + Send + 'static>(
+async fn look_up_all<F: Future<Output = Option<SocketAddr>> + Send + 'static>(
     names: impl Iterator<Item = String>,
     look_up: impl Fn(String) -> F,
 ) -> Vec<(String, SocketAddr)> {
@@ -199,7 +199,7 @@ mod tests {
                 Some(address)
             }
         };
-        assert_eq!(all_at_once(names.into_iter(), look_up).await.len(), 3);
+        assert_eq!(look_up_all(names.into_iter(), look_up).await.len(), 3);
     }
 
     #[test]

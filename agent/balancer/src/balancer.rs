@@ -103,7 +103,7 @@ pub struct Balancer {
     has_run: bool,
     reloaded: Option<Instant>,
     /// What was wrong at the last look, said once.
-    trouble: String,
+    last_error: String,
 }
 
 impl Balancer {
@@ -144,7 +144,7 @@ impl Balancer {
             started: Instant::now(),
             has_run: false,
             reloaded: None,
-            trouble: String::new(),
+            last_error: String::new(),
             frontends,
             dir,
         })
@@ -157,17 +157,17 @@ impl Balancer {
         loop {
             ticks.tick().await;
             let failed = self.follow().await.err();
-            let trouble = failed.as_ref().map(ToString::to_string).unwrap_or_default();
+            let message = failed.as_ref().map(ToString::to_string).unwrap_or_default();
             // A HAProxy that was only just ended lets go of its ports before the second look.
             if let Some(error) = failed.filter(|error| error.kind() == io::ErrorKind::AddrInUse && !self.has_run)
-                && trouble == self.trouble
+                && message == self.last_error
             {
                 return Error::Taken(error);
             }
-            if trouble != self.trouble && !trouble.is_empty() {
-                tracing::warn!("{trouble}");
+            if message != self.last_error && !message.is_empty() {
+                tracing::warn!("{message}");
             }
-            self.trouble = trouble;
+            self.last_error = message;
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_connection::node::Way;
+use mtxfleet_connection::node::Encryption;
 use mtxfleet_wire::{FleetView, Liveness, MemberView, Mono, NodeId, NodeState, NodeTls, Role, ServerHealth};
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub fn node_of(server: &str) -> Option<NodeId> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct Member {
     pub role: Role,
     pub rtsp: SocketAddr,
     /// Whether its RTSP server speaks TLS only; `None` until its agent has looked.
@@ -61,7 +61,7 @@ pub struct Node {
     missing: u32,
 }
 
-impl Node {
+impl Member {
     /// `None` while it has not said all of this, or where a name has no address.
     fn of(member: &MemberView) -> Option<Self> {
         let (facts, load) = (member.facts.as_ref()?, member.load.as_ref()?);
@@ -97,9 +97,9 @@ impl Node {
     }
 
     /// To its RTSP server.
-    pub fn way(&self) -> Way {
-        let own = if self.tls == Some(true) { Way::AnyCertificate } else { Way::Plain };
-        self.offers.rtsps.clone().map_or(own, Way::Vouched)
+    pub fn encryption(&self) -> Encryption {
+        let own = if self.tls == Some(true) { Encryption::AnyCertificate } else { Encryption::Plain };
+        self.offers.rtsps.clone().map_or(own, Encryption::Vouched)
     }
 
     /// Where its agent's API is.
@@ -120,7 +120,7 @@ pub struct Fleet {
     /// How many more answers of another fleet there are to be before that one is followed.
     #[serde(skip)]
     stays: u32,
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: BTreeMap<NodeId, Member>,
     /// When an agent answered last.
     #[serde(skip)]
     heard: Option<Mono>,
@@ -132,7 +132,7 @@ impl Fleet {
         let node = |role: Role| {
             let address = SocketAddr::from(([192, 0, 2, 1], 8554));
             let (agent, state) = (String::new(), NodeState::Active);
-            let node = Node {
+            let node = Member {
                 role,
                 rtsp: address,
                 tls: None,
@@ -188,13 +188,13 @@ impl Fleet {
             (node.silent, node.missing) = (node.silent.saturating_add(1), node.missing.saturating_add(1));
         }
         for member in &view.members {
-            match (Node::of(member), self.nodes.get_mut(&member.node)) {
+            match (Member::of(member), self.nodes.get_mut(&member.node)) {
                 (Some(node), Some(known)) if node.has_agent() => {
                     let offers = match node.tls {
                         Some(_) => node.offers,
                         None => NodeTls { agent: node.offers.agent, ..known.offers.clone() },
                     };
-                    *known = Node { tls: node.tls.or(known.tls), offers, ..node };
+                    *known = Member { tls: node.tls.or(known.tls), offers, ..node };
                 }
                 (Some(node), None) => _ = self.nodes.insert(member.node.clone(), node),
                 (_, Some(known)) => known.missing = 0,
@@ -218,7 +218,7 @@ impl Fleet {
 
     /// Distribution nodes that lead their readers away.
     pub fn draining(&self) -> impl Iterator<Item = &NodeId> {
-        let drains = |node: &Node| node.role == Role::Distribution && node.state == NodeState::Draining;
+        let drains = |node: &Member| node.role == Role::Distribution && node.state == NodeState::Draining;
         self.nodes.iter().filter(move |(_, node)| drains(node)).map(|(id, _)| id)
     }
 

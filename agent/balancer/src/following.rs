@@ -19,8 +19,8 @@ use mediamtx_config::haproxy::LiveServer;
 use mtxfleet_wire::Mono;
 use serde::{Deserialize, Serialize};
 
-use crate::fleet::{Fleet, Node, node_of};
-use crate::live::{Server, Start};
+use crate::fleet::{Fleet, Member, node_of};
+use crate::live::{InitialState, Server};
 
 /// The agent itself tells HAProxy within a second, and the fleet hears of it within another. What still differs then is mended.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -65,9 +65,9 @@ impl Following {
     }
 
     /// For the file with the state that servers start in.
-    pub fn starts<'a>(&self, fleet: &'a Fleet, wanted: &'a [LiveServer], live: &'a [Server]) -> Vec<Start<'a>> {
+    pub fn starts<'a>(&self, fleet: &'a Fleet, wanted: &'a [LiveServer], live: &'a [Server]) -> Vec<InitialState<'a>> {
         let live: BTreeMap<Slot, &Server> = live.iter().map(|server| (place(server), server)).collect();
-        let start = |(place, (server, node))| Start {
+        let start = |(place, (server, node))| InitialState {
             server,
             node,
             live: live.get(&place).copied(),
@@ -82,7 +82,7 @@ impl Following {
         [server.add.clone(), health, agent]
     }
 
-    fn adjust(&mut self, now: Mono, place: &Slot, node: &Node, live: &Server, is_fresh: bool) -> Vec<String> {
+    fn adjust(&mut self, now: Mono, place: &Slot, node: &Member, live: &Server, is_fresh: bool) -> Vec<String> {
         match (live.is_closed(), node.is_in_service()) {
             (_, false) => _ = self.closed.insert(place.clone()),
             (false, true) => _ = self.closed.remove(place),
@@ -111,7 +111,7 @@ fn place(server: &Server) -> Slot {
     (server.backend.clone(), server.name.clone())
 }
 
-fn with_nodes<'a>(wanted: &'a [LiveServer], fleet: &'a Fleet) -> BTreeMap<Slot, (&'a LiveServer, &'a Node)> {
+fn with_nodes<'a>(wanted: &'a [LiveServer], fleet: &'a Fleet) -> BTreeMap<Slot, (&'a LiveServer, &'a Member)> {
     let node = |server: &LiveServer| fleet.nodes.get(&node_of(&server.name)?);
     let with_node =
         |server: &'a LiveServer| Some(((server.backend.to_owned(), server.name.clone()), (server, node(server)?)));

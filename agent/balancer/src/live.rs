@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use mediamtx_config::haproxy::LiveServer;
 
-use crate::fleet::Node;
+use crate::fleet::Member;
 
 /// Bits of `srv_admin_state`: somebody forced maintenance, or a drain; an agent's word sets and clears the same.
 const MAINTENANCE: u32 = 0x01;
@@ -89,18 +89,18 @@ pub fn must_reload(live: &[Server], wanted: &[LiveServer]) -> bool {
 
 /// The state that a server is to start in: as it was, or as the fleet says where that is not known.
 #[derive(Debug)]
-pub struct Start<'a> {
+pub struct InitialState<'a> {
     pub server: &'a LiveServer,
-    pub node: &'a Node,
+    pub node: &'a Member,
     pub live: Option<&'a Server>,
     /// It is closed since the fleet wanted that, and not an operator.
     pub closed_by_fleet: bool,
 }
 
 /// The file that `server-state-file` names.
-pub fn state_file(servers: &[Start<'_>]) -> String {
+pub fn state_file(servers: &[InitialState<'_>]) -> String {
     let mut text = format!("1\n{COLUMNS}\n");
-    for &Start { server, node, live, closed_by_fleet } in servers {
+    for &InitialState { server, node, live, closed_by_fleet } in servers {
         let was = live.filter(|_| !closed_by_fleet).map_or(0, |live| live.admin & (MAINTENANCE | DRAIN));
         let admin = if node.is_in_service() { was } else { DRAIN };
         let state = if live.map_or(node.has_agent(), |live| live.is_up) { 2 } else { 0 };

@@ -6,7 +6,7 @@ use std::path::Path;
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
 use mtxfleet_wire::{NodeId, Role, fnv1a};
 
-use crate::fleet::{Fleet, Node, server_name};
+use crate::fleet::{Fleet, Member, server_name};
 use crate::rtsp::process::{Bind, Who};
 
 /// The file with the certificates of the fleet, by which HAProxy verifies nodes.
@@ -88,7 +88,7 @@ impl Frontends {
             bind.map(|bind| Frontend { bind, servers: servers(role, Some(self.rtmp_port)) })
         };
         let agents = || {
-            let agent = |(id, node): (&NodeId, &Node)| {
+            let agent = |(id, node): (&NodeId, &Member)| {
                 let server = Server::new(server_name(id), node.http()?, node.agent_check);
                 Some(if node.offers.agent.is_some() { verified(server) } else { server })
             };
@@ -118,7 +118,7 @@ impl Frontends {
     }
 }
 
-fn is_fleets(node: &Node, fingerprint: &str) -> bool {
+fn is_fleets(node: &Member, fingerprint: &str) -> bool {
     mtxfleet_tls::fingerprints(node.offers.pem.as_bytes()).any(|fleets| fleets == fingerprint)
 }
 

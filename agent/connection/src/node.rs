@@ -25,7 +25,7 @@ pub struct Node {
     pub id: NodeId,
     pub role: Role,
     pub rtsp: SocketAddr,
-    pub way: Way,
+    pub encryption: Encryption,
     /// Takes new connections.
     pub is_open: bool,
     /// Heard lately.
@@ -35,12 +35,12 @@ pub struct Node {
     /// Its share of new connections, above 0.
     pub weight: f64,
     /// Its agent's API.
-    pub agent: Option<(SocketAddr, Way)>,
+    pub agent: Option<(SocketAddr, Encryption)>,
 }
 
 /// How a node is spoken to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Way {
+pub enum Encryption {
     #[default]
     Plain,
     /// It speaks nothing but TLS, and the fleet does not say with which certificate: it is known by its address.
@@ -51,11 +51,11 @@ pub enum Way {
 
 /// # Errors
 /// When it cannot be reached in time, or is not who it is to be.
-pub async fn open(mut node: SocketAddr, way: &Way, client: Option<SocketAddr>) -> io::Result<Socket> {
-    let tls = match way {
-        Way::Plain => None,
-        Way::AnyCertificate => Some(Tls::of_this_machine()),
-        Way::Vouched(Rtsps { port, fingerprint }) => {
+pub async fn open(mut node: SocketAddr, encryption: &Encryption, client: Option<SocketAddr>) -> io::Result<Socket> {
+    let tls = match encryption {
+        Encryption::Plain => None,
+        Encryption::AnyCertificate => Some(Tls::of_this_machine()),
+        Encryption::Vouched(Rtsps { port, fingerprint }) => {
             node.set_port(*port);
             Some(Tls::new(&Trust::Certificate(fingerprint.clone()), "localhost"))
         }

@@ -11,8 +11,7 @@ use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::{Call, Errand, Socket, Successor, adopt, file};
 
-/// For one read.
-const ROOM: usize = 32 * 1024;
+const READ_SIZE: usize = 32 * 1024;
 
 #[derive(Debug)]
 pub struct Splice {
@@ -79,7 +78,7 @@ fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut S
             }
         }
         ready!(Pin::new(&mut *to).poll_flush(cx))?;
-        read.reserve(ROOM);
+        read.reserve(READ_SIZE);
         if ready!(poll_read_buf(Pin::new(&mut *from), cx, read))? == 0 {
             return Pin::new(to).poll_shutdown(cx);
         }

@@ -93,17 +93,17 @@ pub struct AgentCheckCounters {
     pub unreported: u64,
 }
 
-/// The responder. Dropping it closes the listener and every connection.
+/// Answers agent checks. Dropping it closes the listener and every connection.
 #[derive(Debug)]
 pub struct AgentCheck {
     local: SocketAddr,
-    shared: Arc<Shared>,
+    responder: Arc<Responder>,
     task: AbortHandle,
 }
 
 /// What pollers are to be told, and what they tell.
 #[derive(Debug, Default)]
-struct Shared {
+struct Responder {
     word: watch::Sender<Option<BalancerWord>>,
     served: watch::Sender<BTreeSet<String>>,
     ready_heard: watch::Sender<ReadyHeard>,
@@ -124,14 +124,14 @@ impl AgentCheck {
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         let ready_heard = watch::Sender::new(ReadyHeard::before(ready_heard));
-        let shared = Arc::new(Shared { ready_heard, ..Shared::default() });
-        let task = tokio::spawn(serve(listener, Arc::clone(&shared), polls)).abort_handle();
-        Ok(Self { local, shared, task })
+        let responder = Arc::new(Responder { ready_heard, ..Responder::default() });
+        let task = tokio::spawn(serve(listener, Arc::clone(&responder), polls)).abort_handle();
+        Ok(Self { local, responder, task })
     }
 
     /// Keeps in this file who has heard `ready`, until this value is dropped.
     pub fn keep_in(&self, file: StateFile<BTreeSet<String>>) {
-        let mut ready_heard = self.shared.ready_heard.subscribe();
+        let mut ready_heard = self.responder.ready_heard.subscribe();
         tokio::spawn(async move {
             while ready_heard.changed().await.is_ok() {
                 let by = ready_heard.borrow_and_update().by();
@@ -150,23 +150,23 @@ impl AgentCheck {
     /// Where a balancer shows streams, as the last that said so has it.
     #[must_use]
     pub fn shown(&self) -> watch::Receiver<Option<Shown>> {
-        self.shared.shown.subscribe()
+        self.responder.shown.subscribe()
     }
 
     #[must_use]
     pub fn counters(&self) -> AgentCheckCounters {
-        *self.shared.counters.borrow()
+        *self.responder.counters.borrow()
     }
 }
 
 impl LoadBalancer for AgentCheck {
     /// Every poll that is answered after this call gets this word.
     fn set_word(&self, word: BalancerWord) {
-        self.shared.word.send_replace(Some(word));
+        self.responder.word.send_replace(Some(word));
     }
 
     fn set_served(&self, zones: BTreeSet<String>) {
-        self.shared.served.send_replace(zones);
+        self.responder.served.send_replace(zones);
     }
 }
 
@@ -176,7 +176,7 @@ impl Drop for AgentCheck {
     }
 }
 
-impl Shared {
+impl Responder {
     /// Waits until there is a word. Taken at the last moment, so that no poll answered after a change gets the word before it.
     async fn word_for(&self, who: &str) -> io::Result<BalancerWord> {
         let word = *self.word.subscribe().wait_for(Option::is_some).await.map_err(io::Error::other)?;
@@ -201,13 +201,13 @@ impl Shared {
     }
 }
 
-async fn serve(listener: TcpListener, shared: Arc<Shared>, polls: mpsc::Sender<Poll>) {
+async fn serve(listener: TcpListener, responder: Arc<Responder>, polls: mpsc::Sender<Poll>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok(_) if connections.len() >= MAX_CONNECTIONS => shared.counters.send_modify(|counted| counted.refused += 1),
-                Ok((stream, peer)) => _ = connections.spawn(handle(stream, peer, Arc::clone(&shared), polls.clone())),
+                Ok(_) if connections.len() >= MAX_CONNECTIONS => responder.counters.send_modify(|counted| counted.refused += 1),
+                Ok((stream, peer)) => _ = connections.spawn(handle(stream, peer, Arc::clone(&responder), polls.clone())),
                 Err(error) => {
                     tracing::warn!(%error, "agent-check: a connection could not be accepted; if files ran out, raise LimitNOFILE");
                     tokio::time::sleep(ACCEPT_AGAIN).await;
@@ -218,13 +218,13 @@ async fn serve(listener: TcpListener, shared: Arc<Shared>, polls: mpsc::Sender<P
     }
 }
 
-async fn handle(mut stream: TcpStream, peer: SocketAddr, shared: Arc<Shared>, polls: mpsc::Sender<Poll>) {
+async fn handle(mut stream: TcpStream, peer: SocketAddr, responder: Arc<Responder>, polls: mpsc::Sender<Poll>) {
     let sent = first_line(&mut stream).await;
     if players::is_question(&sent) {
         if let Some(shown) = players::page(&sent, peer.ip()) {
-            shared.shown.send_replace(Some(shown));
+            responder.shown.send_replace(Some(shown));
         }
-        let word = *shared.word.borrow();
+        let word = *responder.word.borrow();
         // Who asks may leave at any time.
         let _ = tokio::time::timeout(ANSWER, players::answer(sent, stream, word)).await;
         return;
@@ -232,18 +232,18 @@ async fn handle(mut stream: TcpStream, peer: SocketAddr, shared: Arc<Shared>, po
     let Greeting { name, has_weights } = Greeting::of(&sent);
     let who = if name.is_empty() { peer.ip().to_string() } else { name };
     let answer = async {
-        let word = shared.word_for(&who).await?;
+        let word = responder.word_for(&who).await?;
         stream.write_all(text(word, has_weights).as_bytes()).await?;
         stream.shutdown().await?;
         Ok::<_, io::Error>(word)
     };
     let Ok(Ok(said)) = tokio::time::timeout(ANSWER, answer).await else {
-        shared.counters.send_modify(|counted| counted.broken += 1);
+        responder.counters.send_modify(|counted| counted.broken += 1);
         return;
     };
-    shared.counters.send_modify(|counted| counted.answered += 1);
+    responder.counters.send_modify(|counted| counted.answered += 1);
     if polls.try_send(Poll { who, said, from: peer.ip() }).is_err() {
-        shared.counters.send_modify(|counted| counted.unreported += 1);
+        responder.counters.send_modify(|counted| counted.unreported += 1);
     }
 }
 
@@ -261,8 +261,8 @@ async fn first_line(stream: &mut TcpStream) -> Vec<u8> {
     let mut sent = Vec::with_capacity(MAX_LINE);
     let read = async {
         while sent.len() < MAX_LINE && !sent.contains(&b'\n') && !sent.ends_with(HAS_WEIGHTS.as_bytes()) {
-            let room = (MAX_LINE - sent.len()) as u64;
-            if !matches!(stream.take(room).read_buf(&mut sent).await, Ok(1..)) {
+            let most = (MAX_LINE - sent.len()) as u64;
+            if !matches!(stream.take(most).read_buf(&mut sent).await, Ok(1..)) {
                 break;
             }
         }

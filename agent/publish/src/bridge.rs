@@ -27,7 +27,6 @@ pub struct Bridge {
 impl Bridge {
     /// The keyframe, to be sent right before the packets of `next`. It takes the place of the picture that is shown last of those before,
     /// with whose packets `replaced` begins: so all that follows is as after any keyframe, also where pictures are sent out of order.
-    #[must_use]
     pub fn before(&self, replaced: &[u8], next: &[u8]) -> Bytes {
         let [b'$', channel, _, _, _, _, high, low, a, b, c, d, ..] = *next else { return Bytes::new() };
         let following = u32::from_be_bytes([a, b, c, d]);

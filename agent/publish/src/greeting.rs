@@ -13,15 +13,15 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
 use crate::Publishing;
+use crate::handshake::{self, Connection, Handshake, next};
 use crate::held::Held;
-use crate::recipe::{self, Connection, Recipe, next};
 
 /// A client that says nothing for so long, or a node that does not answer. What a node asks for a login may be slow.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
 /// What a camera has said so far, as far as its node accepted it.
 #[derive(Default)]
-struct Said {
+struct Accepted {
     announce: Option<Request<Vec<u8>>>,
     /// With the interleaved channel of each.
     setups: Vec<(Request<Vec<u8>>, u8)>,
@@ -36,7 +36,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
     };
     let mut read = BytesMut::new();
     // What is no RTSP may be RTSP in HTTP: a node knows.
-    let mut message = silent(next(&mut client, &mut read)).await;
+    let mut message = in_time(next(&mut client, &mut read)).await;
     let path = match &message {
         Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
         Ok(None) => return Ok(()),
@@ -46,7 +46,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         tracing::warn!(client = %address, path, "no ingestion node can be reached");
         return client.write_all(UNAVAILABLE).await;
     };
-    let mut said = Said::default();
+    let mut accepted = Accepted::default();
     loop {
         let (request, bytes) = match message {
             Ok(Some((Message::Request(request), bytes))) => (request, bytes),
@@ -55,7 +55,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return splice(client, node, &[&read]).await,
             Err(error) => return Err(error),
         };
-        let is_announced = said.announce.is_some();
+        let is_announced = accepted.announce.is_some();
         match request.method() {
             Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
             Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
@@ -63,7 +63,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         }
         node.socket.write_all(&bytes).await?;
         let answer = loop {
-            match silent(next(&mut node.socket, &mut node.read)).await? {
+            match in_time(next(&mut node.socket, &mut node.read)).await? {
                 Some((Message::Response(answer), bytes)) => {
                     client.write_all(&bytes).await?;
                     break answer;
@@ -75,23 +75,23 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         node.note_session(&answer);
         publishing.settings.logins.answered(address, &request, answer.status());
         if answer.status() == StatusCode::Ok {
-            said.note(&request, &answer);
+            accepted.note(&request, &answer);
             if *request.method() == Method::Record {
-                let (Some(announce), None) = (said.announce, said.cannot_be_held) else {
-                    let why = said.cannot_be_held.unwrap_or("it announced nothing");
+                let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
+                    let why = accepted.cannot_be_held.unwrap_or("it announced nothing");
                     publishing.sums().passed_on += 1;
                     tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
                     return splice(client, node, &[&read]).await;
                 };
-                let recipe = Recipe { client: address, announce, setups: said.setups, record: request };
-                return Held::new(publishing, client, read, recipe, node).run().await;
+                let handshake = Handshake { client: address, announce, setups: accepted.setups, record: request };
+                return Held::new(publishing, client, read, handshake, node).run().await;
             }
         }
         message = loop {
             tokio::select! {
-                message = silent(next(&mut client, &mut read)) => break message,
+                message = in_time(next(&mut client, &mut read)) => break message,
                 // A node leaves those whom it refuses.
-                said = next(&mut node.socket, &mut node.read) => match said? {
+                message = next(&mut node.socket, &mut node.read) => match message? {
                     Some((_, bytes)) => client.write_all(&bytes).await?,
                     None => return Ok(()),
                 },
@@ -100,9 +100,9 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
     }
 }
 
-impl Said {
+impl Accepted {
     fn note(&mut self, request: &Request<Vec<u8>>, answer: &Response<Vec<u8>>) {
-        if !recipe::can_be_repeated(request) {
+        if !handshake::can_be_repeated(request) {
             self.cannot_be_held = Some("its login is by Digest");
         }
         match request.method() {
@@ -124,7 +124,7 @@ impl Said {
     }
 }
 
-async fn silent<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn in_time<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(SILENT_FOR, waits).await?
 }
 

@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, timeout};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
-use crate::leg::{Leg, Said};
-use crate::plan::{Failed, Left, LegId, OPENS_WITHIN, Order, Plan, Why};
+use crate::handshake::{Connection, Handshake};
+use crate::leg::{Leg, LegEvent};
+use crate::plan::{EndReason, LegId, OPENS_WITHIN, OpenError, Order, PathState, Plan};
 use crate::publishing::{Claim, Publishing};
-use crate::recipe::{Connection, Recipe};
-use crate::ring::{MOST_BYTES, Ring, Start};
+use crate::ring::{MOST_BYTES, Ring, StartPoint};
 use crate::video::{PacketKind, Video};
 
 /// At the plan, and so at what has become of the nodes.
@@ -44,8 +44,8 @@ const SILENT_FOR: Duration = Duration::from_secs(25);
 /// When the camera has gone, its node is given the last packets for so long.
 const LAST_PACKETS: Duration = Duration::from_secs(5);
 
-/// Room for one read.
-const READ: usize = 8 * 1024;
+/// Free space for one read.
+const READ_SIZE: usize = 8 * 1024;
 /// Packets lie behind one another in pieces of memory of this size.
 const PIECE: usize = 64 * 1024;
 
@@ -54,7 +54,7 @@ const MOST_ANSWERS: usize = 16 * 1024;
 
 pub(crate) struct Held {
     publishing: Arc<Publishing>,
-    recipe: Arc<Recipe>,
+    handshake: Arc<Handshake>,
     claim: Claim,
     session: Option<String>,
     camera: Socket,
@@ -79,9 +79,10 @@ enum Event {
     /// The camera's connection is over.
     Ended,
     /// Of the leg at this index.
-    Leg(usize, Said),
-    Opened(LegId, NodeId, Result<Connection, Failed>),
-    Left(LegId, Left),
+    Leg(usize, LegEvent),
+    Opened(LegId, NodeId, Result<Connection, OpenError>),
+    /// The owner's connection is over, and this was found at its node.
+    Closed(LegId, PathState),
     /// The successor, for the time that this says.
     Called(Call, u32),
     Look,
@@ -93,12 +94,12 @@ impl Held {
         publishing: &Arc<Publishing>,
         camera: Socket,
         read: BytesMut,
-        recipe: Recipe,
+        handshake: Handshake,
         connection: Connection,
     ) -> Self {
-        let (now, path) = (publishing.now(), path(&recipe.announce));
-        tracing::info!(path, client = %recipe.client, node = %connection.node, "a camera publishes");
-        let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(recipe.announce.body(), &recipe.setups));
+        let (now, path) = (publishing.now(), path(&handshake.announce));
+        tracing::info!(path, client = %handshake.client, node = %connection.node, "a camera publishes");
+        let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
         ring.bridge.h264 = video.as_ref().and_then(Video::h264);
         Self {
             publishing: Arc::clone(publishing),
@@ -109,8 +110,8 @@ impl Held {
             answers: BytesMut::new(),
             video,
             plan: Plan::new(connection.node.clone(), now),
-            legs: vec![Leg::new(0, recipe.url(), connection, &ring, Start::default(), now)],
-            recipe: Arc::new(recipe),
+            legs: vec![Leg::new(0, handshake.url(), connection, &ring, StartPoint::default(), now)],
+            handshake: Arc::new(handshake),
             ring,
             tasks: JoinSet::new(),
             now,
@@ -146,9 +147,9 @@ impl Held {
                     }
                 }
                 Event::Ended => self.finish(),
-                Event::Leg(index, said) => self.hear(index, said),
+                Event::Leg(index, event) => self.hear(index, event),
                 Event::Opened(id, node, opened) => self.opened(id, node, opened),
-                Event::Left(id, left) => self.plan.closed(id, left, self.now),
+                Event::Closed(id, found) => self.plan.closed(id, found, self.now),
                 Event::Called(call, tries) => match self.give(call).await {
                     Ok(()) => return Ok(()),
                     Err(error) => {
@@ -168,7 +169,7 @@ impl Held {
                 _ => {}
             }
         };
-        tracing::info!(path = self.claim.path, client = %self.recipe.client, why, "a camera publishes no more");
+        tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "a camera publishes no more");
         // The answer to its last word.
         _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
         Ok(())
@@ -193,7 +194,7 @@ impl Held {
                 }
             }
         }
-        if self.read.capacity() - self.read.len() < READ {
+        if self.read.capacity() - self.read.len() < READ_SIZE {
             self.read.reserve(PIECE);
         }
         self.send();
@@ -206,7 +207,7 @@ impl Held {
     /// The camera has left: its nodes are asked at once whether they have read everything.
     fn finish(&mut self) {
         self.gone = Some(self.now);
-        self.legs.iter_mut().for_each(Leg::hurry);
+        self.legs.iter_mut().for_each(Leg::ask_at_once);
         self.send();
     }
 
@@ -265,41 +266,41 @@ impl Held {
         for index in (0..self.legs.len()).rev() {
             let leg = &mut self.legs[index];
             let sent = leg.send(&self.ring, self.now);
-            if leg.left_out > 0 && self.plan.owner() == Some(leg.id) {
-                self.publishing.sums().lost_bytes += std::mem::take(&mut leg.left_out);
+            if leg.skipped_bytes > 0 && self.plan.owner() == Some(leg.id) {
+                self.publishing.sums().lost_bytes += std::mem::take(&mut leg.skipped_bytes);
             }
             if let Err(error) = sent {
-                self.hear(index, Said::Closed(error.to_string()));
+                self.hear(index, LegEvent::Closed(error.to_string()));
             }
         }
     }
 
-    fn hear(&mut self, index: usize, said: Said) {
+    fn hear(&mut self, index: usize, event: LegEvent) {
         let is_owner = self.plan.owner() == Some(self.legs[index].id);
-        match said {
-            Said::Data(data) if is_owner && self.answers.len() + data.len() <= MOST_ANSWERS => {
+        match event {
+            LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MOST_ANSWERS => {
                 self.answers.extend_from_slice(&data);
             }
-            Said::Data(_) => {}
+            LegEvent::Data(_) => {}
             // It is asked for the rest at once.
-            Said::HasRead if self.gone.is_some() => self.send(),
-            Said::HasRead => {}
-            Said::Closed(why) => {
+            LegEvent::HasRead if self.gone.is_some() => self.send(),
+            LegEvent::HasRead => {}
+            LegEvent::Closed(why) => {
                 let leg = self.legs.remove(index);
                 tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "a node has a camera no more");
                 if !is_owner {
-                    return self.plan.closed(leg.id, Left::Free, self.now);
+                    return self.plan.closed(leg.id, PathState::Free, self.now);
                 }
                 self.wanted = Some(self.may_lack(&leg));
-                let (publishing, recipe) = (Arc::clone(&self.publishing), Arc::clone(&self.recipe));
+                let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
                 let node =
                     publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.connection.node).cloned();
                 self.tasks.spawn(async move {
-                    let left = match node {
-                        Some(node) => recipe.left(&publishing, &node).await,
-                        None => Left::Gone,
+                    let found = match node {
+                        Some(node) => handshake.path_state(&publishing, &node).await,
+                        None => PathState::Gone,
                     };
-                    Event::Left(leg.id, left)
+                    Event::Closed(leg.id, found)
                 });
             }
         }
@@ -311,7 +312,7 @@ impl Held {
         Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
     }
 
-    fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, Failed>) {
+    fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, OpenError>) {
         let now = self.now;
         let connection = match opened {
             Ok(connection) => connection,
@@ -328,13 +329,13 @@ impl Held {
         let begin = self.ring.start(failed.unwrap_or(now), oldest);
         let ago = self.ring.came(begin.at).map(|came| now.since(came));
         tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "a camera is published at another node");
-        self.legs.push(Leg::new(id, self.recipe.url(), connection, &self.ring, begin, now));
+        self.legs.push(Leg::new(id, self.handshake.url(), connection, &self.ring, begin, now));
         self.plan.opened(id, now);
         self.send();
     }
 
     /// Why the camera has to go, if it has to.
-    fn follow_plan(&mut self) -> Option<Why> {
+    fn follow_plan(&mut self) -> Option<EndReason> {
         let now = self.now;
         let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
         let ranked = || self.publishing.ranked(&self.claim.path);
@@ -350,10 +351,10 @@ impl Held {
     }
 
     fn open(&mut self, id: LegId, node: Node) {
-        let (publishing, recipe) = (Arc::clone(&self.publishing), Arc::clone(&self.recipe));
+        let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
         self.tasks.spawn(async move {
-            let opened = timeout(OPENS_WITHIN, recipe.repeat(&publishing, &node)).await;
-            let opened = opened.unwrap_or_else(|_| Err(Failed::Unreachable("it does not answer".to_owned())));
+            let opened = timeout(OPENS_WITHIN, handshake.repeat(&publishing, &node)).await;
+            let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("it does not answer".to_owned())));
             Event::Opened(id, node.id, opened)
         });
     }
@@ -383,6 +384,6 @@ fn poll_camera(
 
 fn poll_legs(cx: &mut Context<'_>, legs: &mut [Leg], ring: &Ring, now: Mono) -> Poll<Event> {
     let mut polled =
-        legs.iter_mut().enumerate().map(|(index, leg)| leg.poll(cx, ring, now).map(|said| Event::Leg(index, said)));
+        legs.iter_mut().enumerate().map(|(index, leg)| leg.poll(cx, ring, now).map(|event| Event::Leg(index, event)));
     polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
 }

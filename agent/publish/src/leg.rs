@@ -14,9 +14,9 @@ use rtsp_types::Message;
 use tokio::io::AsyncWrite as _;
 use tokio_util::io::poll_read_buf;
 
+use crate::handshake::Connection;
 use crate::plan::LegId;
-use crate::recipe::Connection;
-use crate::ring::{Ring, Start};
+use crate::ring::{Ring, StartPoint};
 
 /// How often a node that reads is asked.
 const ASKED_EVERY: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ const READS_ALL_WITHIN: Duration = Duration::from_secs(10);
 
 /// What a node says to its camera.
 #[derive(Debug)]
-pub(crate) enum Said {
+pub(crate) enum LegEvent {
     /// Receiver reports, as interleaved packets.
     Data(Bytes),
     /// It has read what it was sent before it was asked.
@@ -58,12 +58,12 @@ pub(crate) struct Leg {
     /// What there was when it came, which it is given at once, ends here.
     new_until: u64,
     /// Bytes that it did not get, since it was too slow.
-    pub left_out: u64,
+    pub skipped_bytes: u64,
 }
 
 impl Leg {
     /// `url` is what the camera records to.
-    pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: Start, now: Mono) -> Self {
+    pub(crate) fn new(id: LegId, url: &str, connection: Connection, ring: &Ring, start: StartPoint, now: Mono) -> Self {
         let session = connection.session.as_ref().map(|session| format!("Session: {session}\r\n")).unwrap_or_default();
         let question = format!("GET_PARAMETER {url} RTSP/1.0\r\nCSeq: 1\r\n{session}\r\n");
         Self {
@@ -77,7 +77,7 @@ impl Leg {
             has_read: start.at,
             full_since: None,
             new_until: ring.end(),
-            left_out: 0,
+            skipped_bytes: 0,
         }
     }
 
@@ -97,12 +97,12 @@ impl Leg {
     }
 
     /// It was given all that there is, and owes no answer.
-    pub(crate) fn is_level(&self, ring: &Ring) -> bool {
+    pub(crate) fn is_idle(&self, ring: &Ring) -> bool {
         self.first.is_empty() && self.next == ring.end() && self.asked.is_none()
     }
 
     /// It is asked as soon as it has everything.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn ask_at_once(&mut self) {
         self.asked_at = Mono::default();
     }
 
@@ -121,8 +121,8 @@ impl Leg {
         loop {
             if self.first.is_empty() && self.next < ring.begin() {
                 // It goes on at a keyframe, as a reader that is too slow does.
-                let Start { at, first } = ring.start(now, Mono::default());
-                self.left_out += at - self.next;
+                let StartPoint { at, first } = ring.start(now, Mono::default());
+                self.skipped_bytes += at - self.next;
                 (self.next, self.first) = (at, first);
             }
             if self.first.is_empty() && self.wants_to_ask(now) {
@@ -158,37 +158,37 @@ impl Leg {
     }
 
     /// Waits until the node says something, or takes more.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> Poll<Said> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, ring: &Ring, now: Mono) -> Poll<LegEvent> {
         if self.full_since.is_some()
             && let Err(error) = self.write(cx, ring, now)
         {
-            return Poll::Ready(Said::Closed(error.to_string()));
+            return Poll::Ready(LegEvent::Closed(error.to_string()));
         }
         loop {
             match self.cut() {
-                Ok(Some(said)) => return Poll::Ready(said),
+                Ok(Some(event)) => return Poll::Ready(event),
                 Ok(None) => {}
-                Err(error) => return Poll::Ready(Said::Closed(error.to_string())),
+                Err(error) => return Poll::Ready(LegEvent::Closed(error.to_string())),
             }
             let Connection { socket, read, .. } = &mut self.connection;
             read.reserve(4096);
             match ready!(poll_read_buf(Pin::new(socket), cx, read)) {
-                Ok(0) => return Poll::Ready(Said::Closed("closed by the node".to_owned())),
+                Ok(0) => return Poll::Ready(LegEvent::Closed("closed by the node".to_owned())),
                 Ok(_) => {}
-                Err(error) => return Poll::Ready(Said::Closed(error.to_string())),
+                Err(error) => return Poll::Ready(LegEvent::Closed(error.to_string())),
             }
         }
     }
 
-    fn cut(&mut self) -> io::Result<Option<Said>> {
+    fn cut(&mut self) -> io::Result<Option<LegEvent>> {
         while let Some((message, length)) = parse(&self.connection.read)? {
             let bytes = self.connection.read.split_to(length);
             match message {
-                Message::Data(_) => return Ok(Some(Said::Data(bytes.freeze()))),
+                Message::Data(_) => return Ok(Some(LegEvent::Data(bytes.freeze()))),
                 Message::Response(_) => {
                     if let Some((read, _)) = self.asked.take() {
                         self.has_read = read;
-                        return Ok(Some(Said::HasRead));
+                        return Ok(Some(LegEvent::HasRead));
                     }
                 }
                 Message::Request(_) => {}
@@ -233,7 +233,7 @@ mod tests {
             _counted: Counted::default(),
         };
         let mut ring = Ring::new(1 << 20);
-        let mut leg = Leg::new(0, "rtsp://lb/cam1", connection, &ring, Start::default(), at(0));
+        let mut leg = Leg::new(0, "rtsp://lb/cam1", connection, &ring, StartPoint::default(), at(0));
         let packets: Vec<_> = (0..10).map(|number| [&[b'$', 0, 0, 96][..], &[number; 96]].concat()).collect();
         packets.iter().for_each(|packet| ring.push(at(0), packet.clone().into()));
         let (wanted, mut read) =

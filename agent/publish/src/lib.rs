@@ -12,7 +12,7 @@
 //! whose packets take other ways than this connection.
 //!
 //! The module tree in reading order: `publishing` is the outside, `greeting` a connection until it is known what it is, `held` a camera
-//! that publishes, by `plan`, which decides; `leg` is one node's side of it, `recipe` how that begins, `ring` what is kept, from a
+//! that publishes, by `plan`, which decides; `leg` is one node's side of it, `handshake` how that begins, `ring` what is kept, from a
 //! keyframe on (`video`) or with a copy of the last one (`bridge`); `choice` ranks nodes. `held/succession` hands a camera to the
 //! process that has taken over.
 
@@ -26,7 +26,7 @@ mod plan;
 
 mod leg;
 
-mod recipe;
+mod handshake;
 
 mod ring;
 

@@ -1,4 +1,4 @@
-//! To which nodes a camera is published, and when one is let go. No I/O, no clock.
+//! To which nodes a camera is published, and when one is closed. No I/O, no clock.
 //!
 //! ```text
 //!              a node's RECORD                       a newer leg records, and
@@ -35,12 +35,12 @@ pub type LegId = u64;
 pub enum Order {
     Open(LegId, Node),
     Close(LegId),
-    End(Why),
+    End(EndReason),
 }
 
-/// Why a camera is let go.
+/// Why a camera is disconnected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum EndReason {
     #[error("its node has disconnected it")]
     Disconnected,
     #[error("no node takes it any more")]
@@ -49,7 +49,7 @@ pub enum Why {
 
 /// Why a node does not have a camera.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Failed {
+pub enum OpenError {
     #[error("it answers {0}")]
     Refused(u16),
     #[error("it cannot be reached: {0}")]
@@ -58,7 +58,7 @@ pub enum Failed {
 
 /// What is found at a node that closed a camera's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Left {
+pub enum PathState {
     /// Nobody answers.
     Gone,
     /// Nobody publishes there: it was started anew, or gave the camera up.
@@ -68,7 +68,7 @@ pub enum Left {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Leg {
+struct PlannedLeg {
     id: LegId,
     node: NodeId,
     /// Since when it is opened, or records.
@@ -86,7 +86,7 @@ struct Failure {
 /// The legs of one camera.
 #[derive(Debug, Default)]
 pub struct Plan {
-    legs: Vec<Leg>,
+    legs: Vec<PlannedLeg>,
     next: LegId,
     /// Kept until the camera is well somewhere, so that nodes are asked in turn.
     failed: BTreeMap<NodeId, Failure>,
@@ -96,24 +96,21 @@ pub struct Plan {
 
 impl Plan {
     /// The node that took the camera when it came.
-    #[must_use]
     pub fn new(node: NodeId, now: Mono) -> Self {
-        let first = Leg { id: 0, node, since: now, records: true };
+        let first = PlannedLeg { id: 0, node, since: now, records: true };
         Self { legs: vec![first], next: 1, ..Self::default() }
     }
 
     /// The newest leg that records.
-    #[must_use]
     pub fn owner(&self) -> Option<LegId> {
         Some(self.newest()?.id)
     }
 
-    fn newest(&self) -> Option<&Leg> {
+    fn newest(&self) -> Option<&PlannedLeg> {
         self.legs.iter().filter(|leg| leg.records).max_by_key(|leg| (leg.since, leg.id))
     }
 
     /// It is at one node, and on its way to no other.
-    #[must_use]
     pub fn is_settled(&self) -> bool {
         matches!(&self.legs[..], [leg] if leg.records)
     }
@@ -125,9 +122,9 @@ impl Plan {
         }
     }
 
-    pub fn failed(&mut self, id: LegId, why: &Failed, now: Mono) {
+    pub fn failed(&mut self, id: LegId, why: &OpenError, now: Mono) {
         if let Some(leg) = self.remove(id) {
-            let is_refusal = matches!(why, Failed::Refused(_));
+            let is_refusal = matches!(why, OpenError::Refused(_));
             self.avoid(leg.node, now, if is_refusal { AVOIDED_FOR } else { UNREACHABLE_FOR }, is_refusal);
         }
     }
@@ -137,17 +134,17 @@ impl Plan {
     }
 
     /// A leg's connection is over.
-    pub fn closed(&mut self, id: LegId, left: Left, now: Mono) {
+    pub fn closed(&mut self, id: LegId, found: PathState, now: Mono) {
         let is_owner = self.owner() == Some(id);
         let Some(leg) = self.remove(id) else { return };
-        match left {
-            Left::Gone => self.avoid(leg.node, now, UNREACHABLE_FOR, false),
-            Left::Taken if is_owner => self.closed_by = Some((leg.node, now)),
-            Left::Free | Left::Taken => {}
+        match found {
+            PathState::Gone => self.avoid(leg.node, now, UNREACHABLE_FOR, false),
+            PathState::Taken if is_owner => self.closed_by = Some((leg.node, now)),
+            PathState::Free | PathState::Taken => {}
         }
     }
 
-    fn remove(&mut self, id: LegId) -> Option<Leg> {
+    fn remove(&mut self, id: LegId) -> Option<PlannedLeg> {
         let at = self.legs.iter().position(|leg| leg.id == id)?;
         Some(self.legs.remove(at))
     }
@@ -165,7 +162,7 @@ impl Plan {
         let is_open = |id: &NodeId| nodes.iter().any(|node| node.is_open && node.id == *id);
         let owner = self.newest().cloned();
         if let Some(owner) = &owner {
-            let is_over = |leg: &mut Leg| {
+            let is_over = |leg: &mut PlannedLeg| {
                 let older_for = if is_open(&leg.node) { OLDER_FOR } else { DRAINS_FOR };
                 leg.records && leg.id != owner.id && (is_stuck(leg.id) || now.since(owner.since) >= older_for)
             };
@@ -179,7 +176,7 @@ impl Plan {
         if let Some((node, since)) = &self.closed_by {
             if is_open(node) {
                 if now.since(*since) >= HEARD_BY_ALL {
-                    orders.push(Order::End(Why::Disconnected));
+                    orders.push(Order::End(EndReason::Disconnected));
                 }
                 return orders;
             }
@@ -196,7 +193,7 @@ impl Plan {
         let failure = |node: &Node| self.failed.get(&node.id);
         let refuses = |node: &Node| failure(node).is_some_and(|failure| failure.is_refusal);
         if owner.is_none() && !ranked.is_empty() && ranked.iter().all(refuses) {
-            orders.push(Order::End(Why::Refused));
+            orders.push(Order::End(EndReason::Refused));
             return orders;
         }
         let has_leg = |node: &Node| self.legs.iter().any(|leg| leg.node == node.id);
@@ -205,7 +202,7 @@ impl Plan {
         if let Some(node) = may_be_asked.min_by_key(|node| failure(node).map(|failure| failure.at)) {
             let id = self.next;
             self.next += 1;
-            self.legs.push(Leg { id, node: node.id.clone(), since: now, records: false });
+            self.legs.push(PlannedLeg { id, node: node.id.clone(), since: now, records: false });
             orders.push(Order::Open(id, node));
         }
         orders

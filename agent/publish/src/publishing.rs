@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::recipe::Connection;
+use crate::handshake::Connection;
 use crate::ring::KEPT_FOR;
 use crate::{choice, greeting, held};
 
@@ -105,7 +105,7 @@ impl Publishing {
     }
 
     pub(crate) async fn connect(&self, node: &Node, client: SocketAddr) -> io::Result<Connection> {
-        let socket = node::open(node.rtsp, &node.way, self.settings.send_proxy.then_some(client)).await?;
+        let socket = node::open(node.rtsp, &node.encryption, self.settings.send_proxy.then_some(client)).await?;
         Ok(self.connection(node.id.clone(), socket))
     }
 

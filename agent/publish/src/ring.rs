@@ -42,7 +42,7 @@ struct Frame {
 
 /// Where another node is to begin.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Start {
+pub struct StartPoint {
     pub at: u64,
     /// What it is given before: a keyframe, where there is none at that place.
     pub first: Bytes,
@@ -61,19 +61,16 @@ pub struct Ring {
 }
 
 impl Ring {
-    #[must_use]
     pub fn new(most_bytes: usize) -> Self {
         Self { most_bytes, ..Self::default() }
     }
 
     /// Behind the last packet.
-    #[must_use]
     pub const fn end(&self) -> u64 {
         self.end
     }
 
     /// Of the oldest packet that is kept.
-    #[must_use]
     pub fn begin(&self) -> u64 {
         self.chunks.front().map_or(self.end, |chunk| chunk.at)
     }
@@ -115,26 +112,24 @@ impl Ring {
 
     /// Where to begin so that all that came since `wanted` is there: with the last keyframe before it, unless that came before `oldest`;
     /// then with the picture that came last before it, and a copy of the last keyframe.
-    #[must_use]
-    pub fn start(&self, wanted: Mono, oldest: Mono) -> Start {
+    pub fn start(&self, wanted: Mono, oldest: Mono) -> StartPoint {
         let before = |frame: &&Frame| frame.came <= wanted && frame.came >= oldest;
         if let Some(keyframe) = self.frames.iter().filter(before).rfind(|frame| frame.is_keyframe) {
-            return Start { at: keyframe.at, first: Bytes::new() };
+            return StartPoint { at: keyframe.at, first: Bytes::new() };
         }
         let next = || self.frames.iter().find(|frame| frame.came >= wanted.max(oldest));
         if let Some(frame) = self.frames.iter().rfind(before).or_else(next) {
             let replaced = self.frames.iter().rfind(|other| other.at < frame.at).map(|other| self.copy(other.at));
-            return Start {
+            return StartPoint {
                 at: frame.at,
                 first: self.bridge.before(&replaced.unwrap_or_default(), &self.copy(frame.at)),
             };
         }
         let since = self.chunks.get(self.chunks.partition_point(|chunk| chunk.came < wanted.max(oldest)));
-        Start { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
+        StartPoint { at: since.map_or(self.end, |chunk| chunk.at), first: Bytes::new() }
     }
 
     /// When the packet behind this place came: what was read up to there is older.
-    #[must_use]
     pub fn came(&self, at: u64) -> Option<Mono> {
         self.chunks.get(self.around(at)).map(|chunk| chunk.came)
     }
@@ -150,7 +145,6 @@ impl Ring {
     }
 
     /// What is left of the piece around this place, if some of it was written: it has to be written to its end, kept or not.
-    #[must_use]
     pub fn rest(&self, from: u64) -> Bytes {
         let rest = |chunk: &Chunk| chunk.bytes.slice(from.saturating_sub(chunk.at) as usize..);
         self.chunks.get(self.around(from)).filter(|chunk| chunk.at < from).map(rest).unwrap_or_default()
@@ -202,7 +196,7 @@ mod tests {
     fn a_node_begins_at_the_keyframe_before_what_is_wanted_or_is_given_it_again() {
         let ring = ring(100, usize::MAX);
         let start = |wanted, oldest| {
-            let Start { at: place, first } = ring.start(at(wanted), at(oldest));
+            let StartPoint { at: place, first } = ring.start(at(wanted), at(oldest));
             (place / 100, first.get(20).copied())
         };
         assert_eq!(start(9_900, 0), (90, None));

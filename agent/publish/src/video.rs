@@ -42,7 +42,6 @@ pub struct PacketKind {
 
 impl Video {
     /// From the SDP of ANNOUNCE, and each SETUP with the channel that was given to it. `None` where there is no H.264 or H.265.
-    #[must_use]
     pub fn new(sdp: &[u8], setups: &[(Request<Vec<u8>>, u8)]) -> Option<Self> {
         let session = Session::parse(sdp).ok()?;
         let attribute = |media: &Media, name: &str| {
@@ -73,7 +72,6 @@ impl Video {
     }
 
     /// The parameter sets in its description (RFC 6184, section 8.1); `None` where it is no H.264.
-    #[must_use]
     pub fn h264(&self) -> Option<Vec<Vec<u8>>> {
         let sets = self.format.split([';', ' ']).find_map(|pair| pair.strip_prefix("sprop-parameter-sets="));
         let decoded = sets.unwrap_or_default().split(',').filter_map(|set| STANDARD.decode(set).ok());

@@ -28,8 +28,8 @@ async fn lead(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>,
     nodes.rotate_left(first);
     nodes.sort_by_key(|node| !node.answers);
     for node in nodes {
-        let Some((address, way)) = &node.agent else { continue };
-        let Ok(mut agent) = node::open(*address, way, None).await else { continue };
+        let Some((address, encryption)) = &node.agent else { continue };
+        let Ok(mut agent) = node::open(*address, encryption, None).await else { continue };
         return tokio::select! {
             _ = tokio::io::copy_bidirectional(&mut client, &mut agent) => {}
             () = falls_silent(&node.id, &mut known) => {}

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::nodes::Nodes;
-use super::upstream::{Access, Present, Viewers};
+use super::upstream::{Access, Viewers, Watching};
 
 /// Who says nothing for so long before he watches is disconnected.
 const SILENT_FOR: Duration = Duration::from_secs(20);
@@ -71,20 +71,20 @@ struct Admitted {
 
 impl Admitted {
     /// `None` where it is no viewer, or others could not be served with his login.
-    fn by(request: &Request<Vec<u8>>, wish: &Wish, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
+    fn by(request: &Request<Vec<u8>>, target: &Target, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
         let login = match request.header(&headers::AUTHORIZATION) {
             Some(shown) => Some(basic(shown.as_str())?),
             None => None,
         };
-        let others = wish.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
+        let others = target.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
         let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
-        let stream = StreamName::new(wish.path.as_str()).ok().filter(|_| wish.is_of_viewer())?;
-        Some(Self { stream, access, own, latest: wish.latest() })
+        let stream = StreamName::new(target.path.as_str()).ok().filter(|_| target.is_of_viewer())?;
+        Some(Self { stream, access, own, latest: target.latest() })
     }
 }
 
 /// The node that is asked for him, and what of its answers he has not got.
-struct Asked {
+struct NodeLink {
     link: Socket,
     read: BytesMut,
     _counted: Counted,
@@ -92,12 +92,12 @@ struct Asked {
 
 /// What a request is about.
 #[derive(Debug, Default)]
-struct Wish {
+struct Target {
     path: String,
     query: String,
 }
 
-impl Wish {
+impl Target {
     fn of(request: &Request<Vec<u8>>) -> Self {
         let query = request.request_uri().and_then(|url| url.query()).unwrap_or_default();
         Self { path: path(request).to_owned(), query: query.to_owned() }
@@ -127,33 +127,33 @@ impl Wish {
 impl Gate {
     /// Serves a viewer, or a worker, until he leaves.
     pub(super) async fn serve(&self, mut client: Client) -> io::Result<()> {
-        let mut asked: Option<Asked> = None;
+        let mut asked: Option<NodeLink> = None;
         loop {
             let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
-            let wish = request.as_ref().map(Wish::of).unwrap_or_default();
+            let target = request.as_ref().map(Target::of).unwrap_or_default();
             let mut node = match asked.take() {
                 Some(node) => node,
-                None => match self.nodes.connect(&wish.key(), client.ends.1).await {
-                    Ok((link, counted)) => Asked { link, read: BytesMut::new(), _counted: counted },
+                None => match self.nodes.connect(&target.key(), client.ends.1).await {
+                    Ok((link, counted)) => NodeLink { link, read: BytesMut::new(), _counted: counted },
                     Err(_) => return client.socket.write_all(UNAVAILABLE).await,
                 },
             };
-            let Some(request) = request.filter(is_question) else {
+            let Some(request) = request.filter(is_options_or_describe) else {
                 return self.pass_on(client, node).await;
             };
             node.link.write_all(&client.read[..length]).await?;
             let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
             status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
             if request.method() == Method::Describe && status == Some(StatusCode::Ok) {
-                let joining = async { self.join(Admitted::by(&request, &wish, client.ends)?).await };
-                let Some((joined, viewer, present)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
+                let joining = async { self.join(Admitted::by(&request, &target, client.ends)?).await };
+                let Some((joined, viewer, watching)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
                 else {
                     client.read.advance(length);
                     return self.pass_on(client, node).await;
                 };
                 drop(node);
                 self.totals.shared.fetch_add(1, Relaxed);
-                present
+                watching
                     .expired
                     .run_until_cancelled(self.shared.serve(joined, viewer, client.socket, client.read))
                     .await;
@@ -167,23 +167,23 @@ impl Gate {
 
     /// The same for a viewer whom the process before this one has served.
     pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
-        let (joined, viewer, present) =
+        let (joined, viewer, watching) =
             self.join(serde_json::from_value(admitted)?).await.ok_or(io::ErrorKind::NotFound)?;
-        present.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
+        watching.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
     }
 
     /// The shared stream; `None` where it cannot be had.
-    async fn join(&self, admitted: Admitted) -> Option<(Joined, Viewer, Present)> {
+    async fn join(&self, admitted: Admitted) -> Option<(Joined, Viewer, Watching)> {
         let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
         let Admitted { stream, access, own, latest } = admitted;
         let viewer = Viewer { ends: (own, access.client), latest, errand };
-        let present = self.viewers.add(&stream, access);
+        let watching = self.viewers.add(&stream, access);
         let joined = self.shared.join(&stream).await;
         let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a stream cannot be shared")).ok()?;
-        Some((joined, viewer, present))
+        Some((joined, viewer, watching))
     }
 
-    async fn pass_on(&self, client: Client, node: Asked) -> io::Result<()> {
+    async fn pass_on(&self, client: Client, node: NodeLink) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
         let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
         splice.run(&self.successor).await
@@ -191,7 +191,7 @@ impl Gate {
 }
 
 /// Whether one can be let in, or be refused, by its answer.
-fn is_question(request: &Request<Vec<u8>>) -> bool {
+fn is_options_or_describe(request: &Request<Vec<u8>>) -> bool {
     matches!(request.method(), Method::Options | Method::Describe)
 }
 
@@ -199,7 +199,7 @@ fn is_question(request: &Request<Vec<u8>>) -> bool {
 /// or the node that is asked for him, has ended the connection.
 async fn next_request(
     client: &mut Client,
-    mut asked: Option<&mut Asked>,
+    mut asked: Option<&mut NodeLink>,
 ) -> io::Result<Option<(Option<Request<Vec<u8>>>, usize)>> {
     loop {
         while matches!(client.read.first(), Some(b'\r' | b'\n')) {
@@ -225,7 +225,7 @@ async fn next_request(
 }
 
 /// The status of the node's next answer, how many tracks it describes, and its length.
-async fn next_answer(node: &mut Asked) -> io::Result<(Option<StatusCode>, usize, usize)> {
+async fn next_answer(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usize, usize)> {
     loop {
         match parse(&node.read) {
             Ok(Some((Message::Response(answer), length))) => {
@@ -333,10 +333,10 @@ mod tests {
         assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
     }
 
-    fn wish(url: &str) -> Wish {
+    fn target(url: &str) -> Target {
         let request = format!("DESCRIBE {url} RTSP/1.0\r\nCSeq: 1\r\n\r\n");
         match Message::<Vec<u8>>::parse(request.as_bytes()) {
-            Ok((Message::Request(request), _)) => Wish::of(&request),
+            Ok((Message::Request(request), _)) => Target::of(&request),
             other => panic!("{other:?}"),
         }
     }
@@ -349,15 +349,15 @@ mod tests {
             ("rtsp://lb/cam1?worker=a&leg=b", false),
             ("rtsp://lb/cam1?token=x&pull=dist-1", false),
         ] {
-            assert_eq!(wish(url).is_of_viewer(), is_of_viewer, "{url}");
+            assert_eq!(target(url).is_of_viewer(), is_of_viewer, "{url}");
         }
-        assert_eq!(wish("rtsp://lb:9554/site/cam1/?worker=a&leg=b").key(), "site/cam1");
-        assert_eq!(wish("rtsp://lb:9554/cam1?worker=a&leg=b&apart").key(), "cam1?worker=a&leg=b&apart");
+        assert_eq!(target("rtsp://lb:9554/site/cam1/?worker=a&leg=b").key(), "site/cam1");
+        assert_eq!(target("rtsp://lb:9554/cam1?worker=a&leg=b&apart").key(), "cam1?worker=a&leg=b&apart");
     }
 
     #[test]
     fn a_viewer_may_rather_skip_frames_than_be_late() {
-        let latest = |query: &str| wish(&format!("rtsp://lb/cam1?{query}")).latest();
+        let latest = |query: &str| target(&format!("rtsp://lb/cam1?{query}")).latest();
         assert_eq!(
             [latest("a=b"), latest("latest"), latest("a&latest=0.5")],
             [None, Some(LATEST), Some(Duration::from_millis(500))]

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mtxfleet_connection::node::{self, Node, Way};
+use mtxfleet_connection::node::{self, Encryption, Node};
 use mtxfleet_connection::{Counted, Load, Socket};
 use mtxfleet_wire::{Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
@@ -81,19 +81,19 @@ impl Nodes {
     }
 
     pub(super) fn tell(&self, fleet: &Fleet, said: &HashMap<NodeId, Word>, answers: impl Fn(&NodeId) -> bool) {
-        let node = |(id, node): (&NodeId, &crate::fleet::Node)| {
+        let node = |(id, node): (&NodeId, &crate::fleet::Member)| {
             let word = said.get(id).copied().unwrap_or(Word { is_open: node.is_in_service(), weight: 100.0 });
             Node {
                 id: id.clone(),
                 role: node.role,
                 rtsp: node.rtsp,
-                way: node.way(),
+                encryption: node.encryption(),
                 is_open: word.is_open && !node.is_down && node.is_heard(answers(id)),
                 is_alive: node.has_agent(),
                 answers: answers(id),
                 weight: word.weight,
                 agent: node.http().map(|address| {
-                    let vouched = |fingerprint| Way::Vouched(Rtsps { port: address.port(), fingerprint });
+                    let vouched = |fingerprint| Encryption::Vouched(Rtsps { port: address.port(), fingerprint });
                     (address, node.offers.agent.clone().map(vouched).unwrap_or_default())
                 }),
             }
@@ -145,7 +145,7 @@ impl Nodes {
     pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Counted)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
-            match node::open(node.rtsp, &node.way, self.told(client)).await {
+            match node::open(node.rtsp, &node.encryption, self.told(client)).await {
                 Ok(socket) => return Ok((socket, self.load.add(node.rtsp))),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "a node cannot be connected to");
@@ -167,11 +167,13 @@ impl Nodes {
     }
 
     /// To the server at this address. Of a node that is not known yet nobody can say, unless the fleet has no TLS.
-    pub(super) fn way_to(&self, address: Option<SocketAddr>) -> io::Result<Way> {
+    pub(super) fn encryption_of(&self, address: Option<SocketAddr>) -> io::Result<Encryption> {
         let known = self.known.borrow();
         match known.iter().find(|node| Some(node.rtsp) == address) {
-            Some(node) => Ok(node.way.clone()),
-            None if known.iter().all(|node| !matches!(node.way, Way::Vouched(_))) => Ok(Way::Plain),
+            Some(node) => Ok(node.encryption.clone()),
+            None if known.iter().all(|node| !matches!(node.encryption, Encryption::Vouched(_))) => {
+                Ok(Encryption::Plain)
+            }
             None => Err(io::Error::other("that node is not known here yet")),
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_tunnel};
-use mtxfleet_connection::node::{self, Way};
+use mtxfleet_connection::node::{self, Encryption};
 use mtxfleet_wire::StreamName;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -54,7 +54,7 @@ impl std::fmt::Debug for Access {
 struct Viewer {
     id: u64,
     access: Access,
-    left: CancellationToken,
+    expired: CancellationToken,
 }
 
 #[derive(Debug, Default)]
@@ -76,7 +76,7 @@ pub(super) struct Viewers {
 
 /// One who watches, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Present {
+pub(super) struct Watching {
     viewers: Arc<Viewers>,
     stream: StreamName,
     id: u64,
@@ -89,12 +89,12 @@ impl Viewers {
         Arc::new(Self { nodes, streams: Mutex::default() })
     }
 
-    pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> Present {
-        let (left, mut streams) = (CancellationToken::new(), self.lock());
+    pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> Watching {
+        let (expired, mut streams) = (CancellationToken::new(), self.lock());
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
         let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
-        viewers.push(Viewer { id, access, left: left.clone() });
-        Present { viewers: Arc::clone(self), stream: stream.clone(), id, expired: left }
+        viewers.push(Viewer { id, access, expired: expired.clone() });
+        Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired }
     }
 
     /// For the upstream of a stream.
@@ -107,7 +107,7 @@ impl Viewers {
     }
 }
 
-impl Drop for Present {
+impl Drop for Watching {
     fn drop(&mut self) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
@@ -146,11 +146,11 @@ impl Upstream {
             Ok(address) => Some(address),
             Err(_) => tokio::net::lookup_host(&node).await?.next(),
         };
-        let (way, told) = (nodes.way_to(address)?, nodes.told(access.client));
-        let Some(address) = address.filter(|_| way != Way::Plain || told.is_some()) else {
+        let (encryption, told) = (nodes.encryption_of(address)?, nodes.told(access.client));
+        let Some(address) = address.filter(|_| encryption != Encryption::Plain || told.is_some()) else {
             return Ok(access.pass(node));
         };
-        let server = node::open(address, &way, told).await;
+        let server = node::open(address, &encryption, told).await;
         let tunnel = open_tunnel(server.inspect_err(|_| nodes.failed(address))?).await?;
         Ok(Pass { is_tunnel: true, ..access.pass(tunnel.to_string()) })
     }
@@ -186,7 +186,7 @@ impl Entrance for Upstream {
         stream.refused = Some((since, Instant::now()));
         if since.elapsed() >= REFUSED_FOR {
             tracing::warn!(stream = %self.stream, "every viewer's login is refused by now: they are to log in anew");
-            stream.viewers.iter().for_each(|viewer| viewer.left.cancel());
+            stream.viewers.iter().for_each(|viewer| viewer.expired.cancel());
         }
     }
 }
@@ -201,15 +201,15 @@ mod tests {
         let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
         let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
         let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: at });
-        let present = ["ann", "bob"].map(add);
+        let watching = ["ann", "bob"].map(add);
         let entrance = viewers.entrance(&stream);
         for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
-            assert!(!present.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
+            assert!(!watching.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
             let pass = entrance.pass(None, false).await.expect("a node is known");
             assert_eq!((pass.login.as_ref().map(|login| &*login.user), &*pass.rtsp), (Some(user), "127.0.0.1:1"));
             entrance.refused(&pass);
             tokio::time::advance(Duration::from_secs(5)).await;
         }
-        assert!(present.iter().all(|viewer| viewer.expired.is_cancelled()));
+        assert!(watching.iter().all(|viewer| viewer.expired.is_cancelled()));
     }
 }

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Event, Held};
 use crate::Publishing;
-use crate::recipe::{self, Recipe};
+use crate::handshake::{self, Handshake};
 
 #[derive(Serialize, Deserialize)]
-struct Told {
+struct Handover {
     client: SocketAddr,
     announce: Vec<u8>,
     setups: Vec<(Vec<u8>, u8)>,
@@ -44,17 +44,17 @@ impl Held {
 
     pub(super) async fn give(&mut self, mut call: Call) -> io::Result<()> {
         let leg = match &self.legs[..] {
-            [leg] if self.plan.is_settled() && leg.is_level(&self.ring) && self.gone.is_none() => leg,
+            [leg] if self.plan.is_settled() && leg.is_idle(&self.ring) && self.gone.is_none() => leg,
             _ => return Err(io::Error::other("it is between two nodes, or its node is behind")),
         };
         let files = file(&self.camera).zip(file(&leg.connection.socket));
         let files: [_; 2] = files.ok_or_else(|| io::Error::other("its node speaks TLS"))?.into();
-        let (now, recipe) = (self.now, &self.recipe);
-        let told = Told {
-            client: recipe.client,
-            announce: recipe::bytes(&recipe.announce),
-            setups: recipe.setups.iter().map(|(setup, channel)| (recipe::bytes(setup), *channel)).collect(),
-            record: recipe::bytes(&recipe.record),
+        let (now, handshake) = (self.now, &self.handshake);
+        let handover = Handover {
+            client: handshake.client,
+            announce: handshake::bytes(&handshake.announce),
+            setups: handshake.setups.iter().map(|(setup, channel)| (handshake::bytes(setup), *channel)).collect(),
+            record: handshake::bytes(&handshake.record),
             session: self.session.clone(),
             read: self.read.to_vec(),
             answers: self.answers.to_vec(),
@@ -64,38 +64,38 @@ impl Held {
             kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
         };
         let kept = self.ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
-        call.say(&told, &files).await?;
+        call.say(&handover, &files).await?;
         call.send(&kept, &[]).await?;
         call.give().await
     }
 }
 
 pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> io::Result<()> {
-    let (told, files) = call.hear::<Told>().await?;
+    let (handover, files) = call.hear::<Handover>().await?;
     let (kept, _) = call.receive().await?;
     let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-    let setups = told.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
-    let recipe = Recipe {
-        client: told.client,
-        announce: request(&told.announce)?,
+    let setups = handover.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+    let handshake = Handshake {
+        client: handover.client,
+        announce: request(&handover.announce)?,
         setups: setups.collect::<io::Result<_>>()?,
-        record: request(&told.record)?,
+        record: request(&handover.record)?,
     };
-    if publishing.holds(path(&recipe.announce)) {
+    if publishing.holds(path(&handshake.announce)) {
         return Err(io::Error::other("a later one publishes for it"));
     }
     let (camera, mut connection) =
-        (Socket::Left(adopt(camera)?), publishing.connection(told.node, Socket::Left(adopt(node)?)));
-    (connection.read, connection.session) = (told.node_read[..].into(), told.node_session);
+        (Socket::Left(adopt(camera)?), publishing.connection(handover.node, Socket::Left(adopt(node)?)));
+    (connection.read, connection.session) = (handover.node_read[..].into(), handover.node_session);
     call.take().await?;
-    let mut held = Held::new(publishing, camera, BytesMut::new(), recipe, connection);
+    let mut held = Held::new(publishing, camera, BytesMut::new(), handshake, connection);
     let (now, mut kept) = (held.now, &kept[..]);
-    for (age, length) in told.kept {
+    for (age, length) in handover.kept {
         held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
         held.keep_packets(Mono(now.0.saturating_sub(age)));
     }
     held.legs[0].has_all_of(&held.ring);
-    (held.session, held.read, held.answers) = (told.session, told.read[..].into(), told.answers[..].into());
+    (held.session, held.read, held.answers) = (handover.session, handover.read[..].into(), handover.answers[..].into());
     held.run().await
 }
 

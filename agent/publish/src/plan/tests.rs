@@ -78,7 +78,7 @@ impl World {
         self.log.push(format!("{:?} {} {server:?} open: {}", self.now.0, node.id, node.is_open));
         if *server == Server::Dead {
             for (id, _) in self.legs.extract_if(.., |(_, node)| *node == at) {
-                self.plan.closed(id, Left::Gone, self.now);
+                self.plan.closed(id, PathState::Gone, self.now);
             }
         }
     }
@@ -92,7 +92,7 @@ impl World {
                     self.plan.opened(id, now);
                     self.legs.push((id, at));
                 }
-                _ => self.plan.failed(id, &Failed::Unreachable(String::new()), now),
+                _ => self.plan.failed(id, &OpenError::Unreachable(String::new()), now),
             }
         }
         let known: Vec<Node> = self.nodes.iter().map(|(node, _)| node.clone()).collect();
@@ -171,7 +171,7 @@ fn a_node_that_drains_keeps_the_camera_until_it_closes_it() {
     plan.opened(1, at(400));
     assert_eq!((plan.owner(), plan.nodes().count()), (Some(1), 2));
     assert_eq!(step(&mut plan, 100_000, &nodes), []);
-    plan.closed(0, Left::Free, at(100_100));
+    plan.closed(0, PathState::Free, at(100_100));
     assert_eq!(step(&mut plan, 100_200, &nodes), []);
     assert_eq!(plan.nodes().collect::<Vec<_>>(), [&nodes[1].id]);
 }
@@ -179,7 +179,7 @@ fn a_node_that_drains_keeps_the_camera_until_it_closes_it() {
 #[test]
 fn a_node_that_is_in_service_again_gives_the_camera_up_to_the_newer_one() {
     let (mut plan, nodes) = (Plan::new(node(0).id, at(0)), three());
-    plan.legs.push(Leg { id: 1, node: node(1).id, since: at(1000), records: true });
+    plan.legs.push(PlannedLeg { id: 1, node: node(1).id, since: at(1000), records: true });
     plan.next = 2;
     assert_eq!(plan.step(at(10_900), &nodes, Vec::new, |_| false), []);
     assert_eq!(plan.step(at(11_000), &nodes, Vec::new, |_| false), [Order::Close(0)]);
@@ -189,14 +189,14 @@ fn a_node_that_is_in_service_again_gives_the_camera_up_to_the_newer_one() {
 fn a_camera_ends_where_another_one_publishes_and_where_all_refuse_it() {
     let nodes = three();
     let mut plan = Plan::new(node(0).id, at(0));
-    plan.closed(0, Left::Taken, at(100));
+    plan.closed(0, PathState::Taken, at(100));
     assert_eq!(plan.step(at(200), &nodes, three, |_| false), [], "its node may be about to drain");
-    assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Order::End(Why::Disconnected)]);
+    assert_eq!(plan.step(at(1100), &nodes, three, |_| false), [Order::End(EndReason::Disconnected)]);
     let mut plan = Plan::new(node(0).id, at(0));
-    plan.closed(0, Left::Free, at(100));
+    plan.closed(0, PathState::Free, at(100));
     for id in 1..=3 {
         assert!(matches!(plan.step(at(100 * id), &nodes, three, |_| false)[..], [Order::Open(..)]));
-        plan.failed(id, &Failed::Refused(401), at(100 * id));
+        plan.failed(id, &OpenError::Refused(401), at(100 * id));
     }
-    assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Order::End(Why::Refused)]);
+    assert_eq!(plan.step(at(400), &nodes, three, |_| false), [Order::End(EndReason::Refused)]);
 }

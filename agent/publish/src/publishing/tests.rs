@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_connection::node::Way;
+use mtxfleet_connection::node::Encryption;
 use mtxfleet_wire::Role;
 use rtsp_types::{Message, Method};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -11,14 +11,24 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::recipe::next;
+use crate::handshake::next;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
 
 pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
     let (id, role) = (NodeId::new(format!("ingest-{number}")).unwrap(), Role::Ingestion);
-    Node { id, role, rtsp, way: Way::Plain, weight: 100.0, is_open: true, is_alive: true, answers: true, agent: None }
+    Node {
+        id,
+        role,
+        rtsp,
+        encryption: Encryption::Plain,
+        weight: 100.0,
+        is_open: true,
+        is_alive: true,
+        answers: true,
+        agent: None,
+    }
 }
 
 async fn node(answer: &'static str) -> Node {

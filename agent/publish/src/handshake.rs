@@ -14,14 +14,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::Publishing;
-use crate::plan::{Failed, Left};
+use crate::plan::{OpenError, PathState};
 
 /// MediaMTX answers a wrong login after 2 s.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 /// The requests that a node accepted.
 #[derive(Debug, Clone)]
-pub(crate) struct Recipe {
+pub(crate) struct Handshake {
     pub client: SocketAddr,
     pub announce: Request<Vec<u8>>,
     /// With the channels that were agreed upon, and that of the RTP packets apart.
@@ -40,15 +40,15 @@ pub(crate) struct Connection {
     pub _counted: Counted,
 }
 
-impl Recipe {
+impl Handshake {
     /// What the camera records to.
     pub(crate) fn url(&self) -> &str {
         self.record.request_uri().or(self.announce.request_uri()).map_or("*", |url| url.as_str())
     }
 
     /// Publishes at another node. Not bounded in time.
-    pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, Failed> {
-        let away = |error: io::Error| Failed::Unreachable(error.to_string());
+    pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
+        let away = |error: io::Error| OpenError::Unreachable(error.to_string());
         let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
         let requests =
             [&self.announce].into_iter().chain(self.setups.iter().map(|(setup, _)| setup)).chain([&self.record]);
@@ -61,22 +61,22 @@ impl Recipe {
             }
             let answer = connection.call(&request).await.map_err(away)?;
             if answer.status() != StatusCode::Ok {
-                return Err(Failed::Refused(answer.status().into()));
+                return Err(OpenError::Refused(answer.status().into()));
             }
         }
         Ok(connection)
     }
 
     /// What is at a node that has closed the camera's connection. Who may publish may not be told who else does.
-    pub(crate) async fn left(&self, publishing: &Publishing, node: &Node) -> Left {
+    pub(crate) async fn path_state(&self, publishing: &Publishing, node: &Node) -> PathState {
         let mut describe = self.announce.clone().replace_body(Vec::new());
         describe.set_method(Method::Describe);
         describe.remove_header(&headers::CONTENT_TYPE);
         let asked = async { publishing.connect(node, self.client).await?.call(&describe).await };
         match timeout(ANSWERS_WITHIN, asked).await {
-            Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => Left::Free,
-            Ok(Ok(_)) => Left::Taken,
-            Ok(Err(_)) | Err(_) => Left::Gone,
+            Ok(Ok(answer)) if answer.status() == StatusCode::NotFound => PathState::Free,
+            Ok(Ok(_)) => PathState::Taken,
+            Ok(Err(_)) | Err(_) => PathState::Gone,
         }
     }
 }
