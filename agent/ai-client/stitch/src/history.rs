@@ -4,57 +4,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alignment::Mark;
 use crate::payload;
 use crate::types::{Codec, RtpPacket, StitchConfig};
 
-/// An emitted unit. Time and numbers are in output space.
-#[derive(Debug)]
-pub(crate) struct Emitted {
-    pub(crate) time: i64,
-    pub(crate) first_seq: i64,
-    pub(crate) last_seq: i64,
-    pub(crate) len: usize,
-    /// Nothing is missing between the unit before and this one.
-    pub(crate) joined: bool,
-    pub(crate) received: Duration,
-    /// Gone once it is too old or too much is kept; then only the hash is left, if anybody asked for it before.
-    packets: Option<Arc<Vec<RtpPacket>>>,
-    hash: Option<u64>,
-}
-
-impl Emitted {
-    pub(crate) fn new(
-        time: i64,
-        (first_seq, last_seq): (i64, i64),
-        packets: Arc<Vec<RtpPacket>>,
-        len: usize,
-        joined: bool,
-        received: Duration,
-        hash: Option<u64>,
-    ) -> Self {
-        Self { time, first_seq, last_seq, len, joined, received, packets: Some(packets), hash }
-    }
-
-    /// The hash, if it was taken.
-    pub(crate) fn known_hash(&self) -> Option<u64> {
-        self.hash
-    }
-
-    pub(crate) fn hash(&mut self, codec: Codec) -> Option<u64> {
-        if self.hash.is_none() {
-            self.hash = self.packets.as_ref().map(|packets| payload::content_hash(codec, packets));
-        }
-        self.hash
-    }
-}
-
 #[derive(Debug)]
 pub(crate) struct History {
-    entries: VecDeque<Emitted>,
+    /// Time and numbers are in output space.
+    entries: VecDeque<Mark>,
     /// Index of `entries[0]`, counting all units ever emitted on the track.
     first_index: u64,
-    /// Index of the first entry that still has its packets.
-    retained_from: u64,
+    /// Those of the last entries. They go once they are too old or too much is kept; then only the hash is left, if anybody
+    /// asked for it before.
+    packets: VecDeque<Arc<Vec<RtpPacket>>>,
     retained_bytes: usize,
     /// Index of the last unit that came from a leg with a numbering of its own. A leg that has not met that unit or a
     /// later one cannot compare its numbers with the output's.
@@ -67,9 +29,9 @@ pub(crate) struct History {
 impl History {
     pub(crate) fn new(config: &StitchConfig) -> Self {
         Self {
-            entries: VecDeque::with_capacity(config.history.clamp(1, 4096)),
+            entries: VecDeque::with_capacity(config.history.min(4096) + 1),
             first_index: 0,
-            retained_from: 0,
+            packets: VecDeque::new(),
             retained_bytes: 0,
             renumbered: None,
             capacity: config.history.max(1),
@@ -83,32 +45,30 @@ impl History {
         self.first_index + self.entries.len() as u64
     }
 
-    pub(crate) fn last(&self) -> Option<&Emitted> {
+    pub(crate) fn last(&self) -> Option<&Mark> {
         self.entries.back()
     }
 
-    pub(crate) fn get(&self, index: u64) -> Option<&Emitted> {
+    pub(crate) fn get(&self, index: u64) -> Option<&Mark> {
         self.entries.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn push(&mut self, emitted: Emitted) {
-        self.retained_bytes += emitted.len;
-        let newest = emitted.received;
-        if self.entries.len() == self.capacity {
-            if self.retained_from == self.first_index {
-                self.release_oldest();
-            }
-            self.entries.pop_front();
-            self.first_index += 1;
-        }
+    pub(crate) fn push(&mut self, emitted: Mark, packets: Arc<Vec<RtpPacket>>) {
         self.entries.push_back(emitted);
-        while let Some(oldest) = self.get(self.retained_from) {
+        self.packets.push_back(packets);
+        self.retained_bytes += emitted.len;
+        while let Some(oldest) = self.entries.get(self.entries.len() - self.packets.len()) {
             // The last one stays: a leg that is opened next may begin with it, and it must be known again.
-            let old = newest.saturating_sub(oldest.received) > self.retained;
-            if !old && self.retained_bytes <= self.max_retained_bytes {
+            let old = emitted.received.saturating_sub(oldest.received) > self.retained;
+            if !old && self.retained_bytes <= self.max_retained_bytes && self.packets.len() <= self.capacity {
                 break;
             }
-            self.release_oldest();
+            self.retained_bytes -= oldest.len;
+            self.packets.pop_front();
+        }
+        if self.entries.len() > self.capacity {
+            self.entries.pop_front();
+            self.first_index += 1;
         }
     }
 
@@ -121,31 +81,18 @@ impl History {
         self.renumbered
     }
 
-    fn release_oldest(&mut self) {
-        let position = (self.retained_from - self.first_index) as usize;
-        if let Some(entry) = self.entries.get_mut(position) {
-            entry.packets = None;
-            self.retained_bytes -= entry.len;
-            self.retained_from += 1;
-        }
-    }
-
-    pub(crate) fn first(&self) -> Option<&Emitted> {
+    pub(crate) fn first(&self) -> Option<&Mark> {
         self.entries.front()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Emitted> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Mark> {
         self.entries.iter()
-    }
-
-    pub(crate) fn newest_time(&self) -> Option<i64> {
-        self.iter().map(|entry| entry.time).max()
     }
 
     /// Forgets the units, not their count: what follows has no known relation to them.
     pub(crate) fn forget(&mut self) {
         self.first_index = self.next_index();
-        self.retained_from = self.first_index;
+        self.packets.clear();
         self.retained_bytes = 0;
         self.renumbered = None;
         self.entries.clear();
@@ -153,7 +100,7 @@ impl History {
 
     /// The newest unit that is looked for among those emitted after index `after` (all, with `None`). Looks first where a
     /// leg that goes on without loss will be.
-    pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &Emitted) -> bool) -> Option<u64> {
+    pub(crate) fn find(&self, after: Option<u64>, is: impl Fn(u64, &Mark) -> bool) -> Option<u64> {
         let start = after.map_or(0, |index| index + 1);
         let is = |index: u64| self.get(index).is_some_and(|entry| is(index, entry));
         if is(start) && !is(start + 1) {
@@ -162,9 +109,12 @@ impl History {
         (start.max(self.first_index)..self.next_index()).rev().find(|index| is(*index))
     }
 
-    /// Oldest first, from the first unit received at `since` or later.
-    pub(crate) fn since(&mut self, since: Duration) -> impl Iterator<Item = &mut Emitted> {
+    /// Oldest first, from the first unit received at `since` or later; with their hashes, as far as these can still be taken.
+    pub(crate) fn since(&mut self, since: Duration, codec: Codec) -> Vec<Mark> {
         let skipped = self.entries.partition_point(|entry| entry.received < since);
-        self.entries.range_mut(skipped..)
+        for (entry, packets) in self.entries.range_mut(skipped..).rev().zip(self.packets.iter().rev()) {
+            entry.hash.get_or_insert_with(|| payload::content_hash(codec, packets));
+        }
+        self.entries.range(skipped..).copied().collect()
     }
 }

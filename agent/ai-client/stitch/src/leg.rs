@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::alignment::{Mark, Offsets};
 use crate::assembler::{Assembler, Gap, Habits, Joining, Unit};
-use crate::history::{Emitted, History};
+use crate::history::History;
 use crate::payload;
 use crate::types::{Codec, Counters, DiscontinuityKind, LegKey, RtpPacket, StitchConfig};
 
@@ -186,12 +186,12 @@ impl LegTrack {
 
     /// `unit` of this leg is the emitted unit at `index`. The time alone does not say so, since a clock that goes back gives
     /// it to two units: their content has to agree, or else, where it is known no more, their numbers.
-    fn is_same(&self, unit: &Unit, index: u64, emitted: &Emitted, history: &History) -> bool {
+    fn is_same(&self, unit: &Unit, index: u64, emitted: &Mark, history: &History) -> bool {
         let Some(offsets) = self.offsets() else { return false };
         if unit.time + offsets.time != emitted.time {
             return false;
         }
-        match (unit.hash, emitted.known_hash()) {
+        match (unit.hash, emitted.hash) {
             (Some(ours), Some(theirs)) => ours == theirs,
             // Some packets in common: relays may make more of them.
             _ if self.numbers_hold(history) && history.renumbered().is_none_or(|last| last <= index) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::alignment::{self, Mark, Offsets, Search};
 use crate::assembler::{Habits, Joining, Unit};
-use crate::history::{Emitted, History};
+use crate::history::History;
 use crate::leg::{LegState, LegTrack};
 use crate::payload;
 use crate::stitch::Sink;
@@ -182,8 +182,8 @@ impl Track {
         let codec = self.config.codec;
         let hash = is_compared.then(|| unit.hash.unwrap_or_else(|| payload::content_hash(codec, &unit.packets)));
         let joined = break_before.is_none();
-        let numbers = (first_seq, last_seq);
-        self.history.push(Emitted::new(time, numbers, unit.packets.clone(), unit.len, joined, received, hash));
+        self.history
+            .push(Mark { time, first_seq, last_seq, len: unit.len, hash, joined, received }, unit.packets.clone());
         if renumbers {
             self.history.mark_renumbered();
         }
@@ -214,19 +214,7 @@ impl Track {
     fn search(&mut self, at: usize, sink: &mut Sink) -> Search {
         let Some(oldest) = self.legs[at].queue.front().map(|unit| unit.received) else { return Search::Nothing };
         let codec = self.config.codec;
-        let mut output: Vec<Mark> = self
-            .history
-            .since(oldest.saturating_sub(self.limits.max_skew))
-            .map(|emitted| Mark {
-                time: emitted.time,
-                first_seq: emitted.first_seq,
-                last_seq: emitted.last_seq,
-                len: emitted.len,
-                hash: emitted.hash(codec),
-                joined: emitted.joined,
-                received: emitted.received,
-            })
-            .collect();
+        let mut output = self.history.since(oldest.saturating_sub(self.limits.max_skew), codec);
         for leg in self.legs.iter_mut().filter(|leg| leg.offsets().is_some()) {
             output.extend(leg.marks(codec));
         }
@@ -368,8 +356,8 @@ impl Track {
         let clock = f64::from(self.config.clock_rate.max(1));
         let elapsed = front.received.saturating_sub(end).as_secs_f64();
         let same_time = ((front.time - end_time) as f64 / clock - elapsed).abs() <= self.tolerance();
-        let newest = self.history.newest_time().unwrap_or(end_time);
-        let time = if same_time { 0 } else { newest.max(end_time) + ((elapsed * clock) as i64).max(1) - front.time };
+        let newest = self.history.iter().map(|emitted| emitted.time).fold(end_time, i64::max);
+        let time = if same_time { 0 } else { newest + ((elapsed * clock) as i64).max(1) - front.time };
         for leg in self.legs.iter_mut().filter(|leg| leg.key != key) {
             // An older one that had no place yet may bring the same as this one.
             if leg.key < key && leg.place != LegState::Searching { leg.retire() } else { leg.search_again() }
