@@ -7,7 +7,6 @@
 //! only units whose content came once count for an offset; all count against it.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 /// A whole unit of a leg or of the output, as far as alignment looks at it. Lists are in decode order.
@@ -105,7 +104,7 @@ fn same_packets(output: &[Mark], leg: &[Mark], near: impl Fn(&Mark, &Mark) -> bo
 }
 
 /// What speaks for and against one offset in time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Candidate {
     /// Equal units.
     run: usize,
@@ -179,23 +178,14 @@ fn follow_run(
         }
         refuted = !equal(theirs - 1, ours - 1);
     }
+    let seq = output[theirs].last_seq.wrapping_sub(leg[ours].last_seq);
+    let candidate = candidates.entry(time).or_insert(Candidate { seq, seq_steady: true, ..Candidate::default() });
+    candidate.refuted |= refuted;
     let (mut theirs, mut ours) = (theirs, ours);
     loop {
         let (output_unit, leg_unit) = (&output[theirs], &leg[ours]);
         let seq = output_unit.last_seq.wrapping_sub(leg_unit.last_seq);
         let same_count = output_unit.last_seq - output_unit.first_seq == leg_unit.last_seq - leg_unit.first_seq;
-        let candidate = match candidates.entry(time) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Candidate {
-                run: 0,
-                telling: 0,
-                bytes: 0,
-                to_the_end: false,
-                refuted: false,
-                seq,
-                seq_steady: true,
-            }),
-        };
         candidate.run += 1;
         if leg_unit.hash.is_some_and(|hash| seen.telling(hash)) {
             candidate.telling += 1;
@@ -206,7 +196,6 @@ fn follow_run(
         candidate.seq = seq;
         (theirs, ours) = (theirs + 1, ours + 1);
         if theirs == output.len() || ours == leg.len() || !comparable(theirs, ours) {
-            candidate.refuted |= refuted;
             return;
         }
         if !equal(theirs, ours) {
@@ -214,7 +203,6 @@ fn follow_run(
             return;
         }
         if output[theirs].hash.is_none() {
-            candidate.refuted |= refuted;
             return;
         }
     }

@@ -4,14 +4,13 @@
 //! never bring. A unit is whole when its first packet is known to be the first, no number is missing in it, and its end
 //! was seen. What is not whole is left out, and the next unit says how many packets lie between.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::payload::{self, Start};
 use crate::types::{Codec, RtpPacket};
 
 /// Beside its payload, what a buffered packet is counted for: `RtpPacket` itself and the allocation behind `Bytes`.
-pub(crate) const PACKET_OVERHEAD: usize = 96;
+const PACKET_OVERHEAD: usize = 96;
 
 /// Numbers this far back are packets that came twice, not a jump. TCP cannot reorder, but a server may send again.
 const STALE_WINDOW: i16 = 64;
@@ -73,7 +72,7 @@ pub(crate) struct Unit {
     pub(crate) time: i64,
     pub(crate) first_seq: i64,
     pub(crate) last_seq: i64,
-    pub(crate) packets: Arc<Vec<RtpPacket>>,
+    pub(crate) packets: Vec<RtpPacket>,
     /// Payload bytes.
     pub(crate) len: usize,
     pub(crate) keyframe: bool,
@@ -88,6 +87,10 @@ pub(crate) struct Unit {
 impl Unit {
     pub(crate) fn cost(&self) -> usize {
         self.len + self.packets.len() * PACKET_OVERHEAD
+    }
+
+    pub(crate) fn hash(&mut self, codec: Codec) -> u64 {
+        *self.hash.get_or_insert_with(|| payload::content_hash(codec, &self.packets))
     }
 }
 
@@ -107,23 +110,13 @@ pub(crate) enum Gap {
 }
 
 #[derive(Debug)]
-struct Open {
-    time: i64,
-    first_seq: i64,
-    packets: Vec<RtpPacket>,
-    len: usize,
-    keyframe: bool,
-    start: Start,
-    continuation: bool,
-}
-
-#[derive(Debug)]
 pub(crate) struct Assembler {
     codec: Codec,
     max_unit_bytes: usize,
     /// The last packet, extended.
     last: Option<(i64, i64)>,
-    open: Option<Open>,
+    /// Its `last_seq`, `gap` and `received` are known at its end.
+    open: Option<Unit>,
     /// `last` belonged to a unit that cannot become whole.
     skipping: bool,
     /// The last packet of the last whole unit; `None` before the first and after a jump of unknown size.
@@ -207,7 +200,7 @@ impl Assembler {
                     open.len += packet.payload.len();
                     open.keyframe = open.keyframe || payload::is_keyframe(self.codec, &packet.payload);
                     open.packets.push(packet);
-                    if open.len + open.packets.len() * PACKET_OVERHEAD > self.max_unit_bytes {
+                    if open.cost() > self.max_unit_bytes {
                         self.open = None;
                         self.skipping = true;
                     }
@@ -251,7 +244,20 @@ impl Assembler {
         let keyframe = payload::is_keyframe(self.codec, &packet.payload);
         let len = packet.payload.len();
         packets.push(packet);
-        self.open = Some(Open { time, first_seq: seq, packets, len, keyframe, start, continuation });
+        let (first_seq, last_seq, gap, received) = (seq, seq, Gap::None, Duration::ZERO);
+        self.open = Some(Unit {
+            time,
+            first_seq,
+            last_seq,
+            packets,
+            len,
+            keyframe,
+            start,
+            gap,
+            received,
+            continuation,
+            hash: None,
+        });
     }
 
     #[inline]
@@ -284,23 +290,11 @@ impl Assembler {
         self.whole_until = Some(last_seq);
         self.typical_packets = open.packets.len().clamp(1, 64);
         let keyframe = open.keyframe || payload::is_recovery_point(self.codec, &open.packets);
-        whole(Unit {
-            time: open.time,
-            first_seq: open.first_seq,
-            last_seq,
-            packets: Arc::new(open.packets),
-            len: open.len,
-            keyframe,
-            start: open.start,
-            gap,
-            received: now,
-            continuation: open.continuation,
-            hash: None,
-        });
+        whole(Unit { last_seq, keyframe, gap, received: now, ..open });
     }
 
     /// Whether the unit's first packet is its first, as far as the sender's habits tell; learns them.
-    fn starts_whole(&self, open: &Open, habits: &mut Habits) -> bool {
+    fn starts_whole(&self, open: &Unit, habits: &mut Habits) -> bool {
         if self.codec == Codec::Other {
             habits.several |= open.packets.len() > 1;
             return open.start == Start::Sure || !habits.several;
@@ -322,7 +316,7 @@ impl Assembler {
     }
 
     /// Learns that units of [`Codec::Other`] are single packets without markers.
-    fn observe_end(&mut self, open: &Open, habits: &mut Habits) {
+    fn observe_end(&mut self, open: &Unit, habits: &mut Habits) {
         if self.codec != Codec::Other || habits.end != UnitEnd::Marker {
             return;
         }

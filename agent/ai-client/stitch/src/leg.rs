@@ -14,7 +14,6 @@ use std::time::Duration;
 use crate::alignment::{Mark, Offsets};
 use crate::assembler::{Assembler, Gap, Habits, Joining, Unit};
 use crate::history::History;
-use crate::payload;
 use crate::types::{Codec, Counters, DiscontinuityKind, LegKey, RtpPacket, StitchConfig};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,10 +121,7 @@ impl LegTrack {
     /// Keeps the buffer within its bound, dropping the oldest units; says how many.
     pub(crate) fn bound(&mut self, max_cost: usize, max_units: usize) -> u64 {
         let mut dropped = 0;
-        while self.queue_cost > max_cost || self.queue.len() > max_units {
-            if self.pop().is_none() {
-                break;
-            }
+        while (self.queue_cost > max_cost || self.queue.len() > max_units) && self.pop().is_some() {
             dropped += 1;
         }
         if let (true, Some(front)) = (dropped > 0, self.queue.front_mut()) {
@@ -205,7 +201,7 @@ impl LegTrack {
     fn take_hashes(&mut self, from: usize) {
         let codec = self.assembler.codec();
         for unit in self.queue.range_mut(from..) {
-            unit.hash.get_or_insert_with(|| payload::content_hash(codec, &unit.packets));
+            unit.hash(codec);
         }
     }
 
@@ -268,17 +264,14 @@ impl LegTrack {
     /// The waiting units for [`alignment::search`](crate::alignment::search), in output space where the leg is aligned.
     pub(crate) fn marks(&mut self, codec: Codec) -> impl Iterator<Item = Mark> {
         let offsets = self.offsets().unwrap_or(Offsets::SAME);
-        self.queue.iter_mut().map(move |unit| {
-            let hash = *unit.hash.get_or_insert_with(|| payload::content_hash(codec, &unit.packets));
-            Mark {
-                time: unit.time + offsets.time,
-                first_seq: unit.first_seq + offsets.seq,
-                last_seq: unit.last_seq + offsets.seq,
-                len: unit.len,
-                hash: Some(hash),
-                joined: unit.gap == Gap::None,
-                received: unit.received,
-            }
+        self.queue.iter_mut().map(move |unit| Mark {
+            time: unit.time + offsets.time,
+            first_seq: unit.first_seq + offsets.seq,
+            last_seq: unit.last_seq + offsets.seq,
+            len: unit.len,
+            hash: Some(unit.hash(codec)),
+            joined: unit.gap == Gap::None,
+            received: unit.received,
         })
     }
 }

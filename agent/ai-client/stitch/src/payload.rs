@@ -173,7 +173,6 @@ fn nal_start(codec: Codec, nal: &[u8]) -> Start {
 /// Type of the NAL unit that the payload begins, or goes on with; below 64, and 0 where there is none.
 pub(crate) fn first_nal_type(codec: Codec, payload: &[u8]) -> u8 {
     match form(codec, payload) {
-        _ if codec == Codec::Other => 0,
         Form::Single => nal_type(codec, payload[0]),
         Form::Aggregate(units) => {
             aggregated(units).next().and_then(<[u8]>::first).map_or(0, |header| nal_type(codec, *header))
@@ -183,20 +182,20 @@ pub(crate) fn first_nal_type(codec: Codec, payload: &[u8]) -> u8 {
     }
 }
 
-/// Whether this payload holds a part of a picture.
-pub(crate) fn is_slice(codec: Codec, payload: &[u8]) -> bool {
-    let slice = |header: u8| match codec {
-        Codec::H264 => matches!(nal_type(codec, header), 1..=5),
-        Codec::H265 => nal_type(codec, header) <= 31,
-        Codec::Other => false,
-    };
+/// Whether this payload holds a NAL unit, or a part of one, of a type that `is` what is looked for.
+fn holds(codec: Codec, payload: &[u8], is: impl Fn(Codec, u8) -> bool) -> bool {
+    let is = |header: &u8| is(codec, nal_type(codec, *header));
     match form(codec, payload) {
-        _ if codec == Codec::Other => false,
-        Form::Single => slice(payload[0]),
-        Form::Aggregate(units) => aggregated(units).filter_map(<[u8]>::first).any(|header| slice(*header)),
-        Form::Fragment { header, .. } => slice(header[0]),
+        Form::Single => is(&payload[0]),
+        Form::Aggregate(units) => aggregated(units).filter_map(<[u8]>::first).any(is),
+        Form::Fragment { header, .. } => is(&header[0]),
         Form::Opaque => false,
     }
+}
+
+/// Whether this payload holds a part of a picture; never of [`Codec::Other`].
+pub fn is_slice(codec: Codec, payload: &[u8]) -> bool {
+    holds(codec, payload, is_vcl)
 }
 
 /// Whether senders put nothing, but perhaps a delimiter, before a NAL unit of this type in a keyframe.
@@ -210,15 +209,7 @@ pub(crate) fn leads_keyframe(codec: Codec, nal_type: u8) -> bool {
 
 /// Whether this payload holds a part of a keyframe.
 pub(crate) fn is_keyframe(codec: Codec, payload: &[u8]) -> bool {
-    match form(codec, payload) {
-        _ if codec == Codec::Other => true,
-        Form::Single => is_key(codec, nal_type(codec, payload[0])),
-        Form::Aggregate(units) => {
-            aggregated(units).any(|unit| unit.first().is_some_and(|byte| is_key(codec, nal_type(codec, *byte))))
-        }
-        Form::Fragment { header, .. } => is_key(codec, nal_type(codec, header[0])),
-        Form::Opaque => false,
-    }
+    codec == Codec::Other || holds(codec, payload, is_key)
 }
 
 /// Whether decoding can begin with this access unit though it holds no keyframe: some cameras send none, or one at their start, and

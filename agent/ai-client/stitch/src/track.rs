@@ -5,13 +5,13 @@
 //! bring what is missing; then the loss is declared and the earliest unit taken. Decode order is the order within a leg;
 //! timestamps name units and never order them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alignment::{self, Mark, Offsets, Search};
 use crate::assembler::{Habits, Joining, Unit};
 use crate::history::History;
 use crate::leg::{LegState, LegTrack};
-use crate::payload;
 use crate::stitch::Sink;
 use crate::types::{
     AccessUnit, Codec, Discontinuity, DiscontinuityKind, LegKey, Output, RtpPacket, StitchConfig, TrackConfig, TrackId,
@@ -81,7 +81,7 @@ impl Track {
             }
             LegState::Aligned(_) => {
                 if !leg.goes_on_from(&self.history) {
-                    leg.drop_emitted(&self.history, units, sink.counters);
+                    leg.drop_emitted(&self.history, units, &mut sink.counters);
                 }
                 sink.counters.overflow_dropped += leg.bound(self.limits.max_buffered_bytes, usize::MAX);
             }
@@ -116,7 +116,7 @@ impl Track {
         if self.history.next_index() == 0 {
             // Whoever is first defines output space.
             let Some(at) = self.legs.iter().position(|leg| !leg.queue.is_empty()) else { return false };
-            self.legs[at].align(Offsets::SAME, &self.history, sink.counters);
+            self.legs[at].align(Offsets::SAME, &self.history, &mut sink.counters);
             self.emit(at, None, sink);
             return true;
         }
@@ -141,7 +141,7 @@ impl Track {
         let expected_seq = self.history.last().map(|last| last.last_seq + 1);
         let alone = self.legs.len() == 1;
         let leg = &mut self.legs[at];
-        let Some(unit) = leg.pop() else { return };
+        let Some(mut unit) = leg.pop() else { return };
         let time = unit.time + offsets.time;
         let index = self.history.next_index();
         if let Some((kind, lost_packets)) = break_before {
@@ -152,13 +152,8 @@ impl Track {
                 self.history.forget();
             }
             sink.counters.lost_packets += lost_packets.unwrap_or(0);
-            sink.outputs.push_back(Output::Discontinuity(Discontinuity {
-                track: self.id,
-                after,
-                before: time,
-                lost_packets,
-                kind,
-            }));
+            let gap = Discontinuity { track: self.id, after, before: time, lost_packets, kind };
+            sink.outputs.push_back(Output::Discontinuity(gap));
         }
         // Where nothing is missing, output numbers go on, and the leg's offset is read off them again. The only leg's
         // numbering is the output's.
@@ -179,11 +174,10 @@ impl Track {
         // Other legs bring it too, and know it by its content.
         let is_compared =
             self.legs.iter().enumerate().any(|(other, leg)| other != at && leg.place != LegState::Retired);
-        let codec = self.config.codec;
-        let hash = is_compared.then(|| unit.hash.unwrap_or_else(|| payload::content_hash(codec, &unit.packets)));
-        let joined = break_before.is_none();
+        let hash = is_compared.then(|| unit.hash(self.config.codec));
+        let (joined, packets) = (break_before.is_none(), Arc::new(unit.packets));
         self.history
-            .push(Mark { time, first_seq, last_seq, len: unit.len, hash, joined, received }, unit.packets.clone());
+            .push(Mark { time, first_seq, last_seq, len: unit.len, hash, joined, received }, Arc::clone(&packets));
         if renumbers {
             self.history.mark_renumbered();
         }
@@ -193,14 +187,14 @@ impl Track {
             rtp_time: time,
             index,
             keyframe: unit.keyframe,
-            packets: unit.packets,
+            packets,
             leg: key,
             received,
             continuation: unit.continuation,
         }));
         for other in (0..self.legs.len()).filter(|other| *other != at) {
             match self.legs[other].place {
-                LegState::Aligned(_) => self.legs[other].drop_just_emitted(&self.history, sink.counters),
+                LegState::Aligned(_) => self.legs[other].drop_just_emitted(&self.history, &mut sink.counters),
                 LegState::Searching if !self.legs[other].queue.is_empty() => {
                     self.search(other, sink);
                 }
@@ -230,7 +224,7 @@ impl Track {
             let waiting = |leg: &&LegTrack| leg.front().is_some();
             let numbers_hold = self.legs.iter().filter(waiting).all(|leg| leg.numbers_hold(&self.history));
             let leg = &mut self.legs[at];
-            leg.align(offsets, &self.history, sink.counters);
+            leg.align(offsets, &self.history, &mut sink.counters);
             if numbers_hold && leg.met.is_none() {
                 leg.placed = self.history.next_index().checked_sub(1);
             }
@@ -278,14 +272,13 @@ impl Track {
 
     fn adopt_leg(&mut self, at: usize, now: Duration, others_ended: bool, over: bool, sink: &mut Sink) -> bool {
         if self.continues_numbers(at) {
-            self.legs[at].align(Offsets::SAME, &self.history, sink.counters);
+            self.legs[at].align(Offsets::SAME, &self.history, &mut sink.counters);
             return true;
         }
-        let found = self.search(at, sink);
-        match found {
+        match self.search(at, sink) {
             Search::Proven(_) => return true,
             Search::Likely(offsets) if others_ended => {
-                self.legs[at].align(offsets, &self.history, sink.counters);
+                self.legs[at].align(offsets, &self.history, &mut sink.counters);
                 return true;
             }
             Search::Nothing => {}
@@ -371,21 +364,17 @@ impl Track {
 
     /// No leg offers. If one is past a gap and none may still fill it, says so and goes on behind it.
     fn declare_loss(&mut self, now: Duration, sink: &mut Sink) -> bool {
-        let past = |leg: &&LegTrack| leg.front().is_some();
-        let Some(since) = self.legs.iter().filter(past).filter_map(|leg| Some(leg.front()?.0.received)).min() else {
+        let past = |leg: &LegTrack| leg.front().is_some();
+        let Some(since) = self.legs.iter().filter_map(|leg| Some(leg.front()?.0.received)).min() else {
             return false;
         };
         let others = self.legs.iter().any(|leg| !leg.closed && leg.front().is_none() && leg.place != LegState::Retired);
         if others && now.saturating_sub(since) < self.limits.straggler_wait {
             return false;
         }
-        let mut first: Option<usize> = None;
-        for (at, leg) in self.legs.iter().enumerate().filter(|(_, leg)| past(leg)) {
-            if first.is_none_or(|first| comes_before(leg, &self.legs[first], &self.history)) {
-                first = Some(at);
-            }
-        }
-        let Some(at) = first else { return false };
+        let earlier =
+            |a: usize, b: usize| if comes_before(&self.legs[b], &self.legs[a], &self.history) { b } else { a };
+        let Some(at) = (0..self.legs.len()).filter(|at| past(&self.legs[*at])).reduce(earlier) else { return false };
         let lost = self.legs[at].lost_before_front(&self.history);
         self.emit(at, Some((DiscontinuityKind::Lost, lost)), sink);
         true
