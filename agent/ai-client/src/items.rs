@@ -5,11 +5,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::frame::{Discontinuity, Frame, Item, Track};
 use crate::lag::Lag;
 use crate::newest::{Kind, Newest};
-use crate::{Error, Task, lock};
+use crate::{Error, lock};
 
 pub(crate) type Given = Result<Item, Error>;
 
@@ -33,7 +34,7 @@ impl Items {
     pub(crate) fn close(&mut self) {
         match self {
             Self::Every(items) => items.close(),
-            Self::Newest(shelf) => shelf.filling.0.abort(),
+            Self::Newest(shelf) => shelf.filling.abort(),
         }
     }
 }
@@ -44,7 +45,7 @@ impl Items {
 pub(crate) struct Shelf {
     state: Arc<Mutex<State>>,
     /// The session ends when this does, which has its receiver.
-    filling: Task,
+    filling: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
@@ -80,7 +81,7 @@ impl Shelf {
             error: None,
             waits: None,
         }));
-        let filling = Task(tokio::spawn(fill(Arc::clone(&state), items, lag)).abort_handle());
+        let filling = AbortOnDropHandle::new(tokio::spawn(fill(Arc::clone(&state), items, lag)));
         Self { state, filling }
     }
 }

@@ -9,8 +9,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
+use tokio_util::task::AbortOnDropHandle;
 
-use crate::{Lag, State, Status, Stream, Task, lock};
+use crate::{Lag, State, Status, Stream, lock};
 
 /// Connections to the listener at a time; Prometheus needs one.
 const CONNECTIONS: usize = 16;
@@ -39,7 +40,7 @@ struct Followed {
 #[derive(Debug)]
 pub struct MetricsListener {
     address: SocketAddr,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl MetricsListener {
@@ -67,7 +68,7 @@ impl MetricsListener {
                 });
             }
         });
-        Ok(Self { address, _task: Task(task.abort_handle()) })
+        Ok(Self { address, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Where it listens.

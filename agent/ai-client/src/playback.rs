@@ -13,6 +13,7 @@ use mtxfleet_stitch::{Codec, RtpPacket};
 use mtxfleet_wire::with_causes;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::clock::wall_now;
 use crate::config::CheckedConfig;
@@ -20,7 +21,7 @@ use crate::fmp4::Sample;
 use crate::packets;
 use crate::resume::alignment::Mark;
 use crate::resume::{Entry, Need, Recorded};
-use crate::{Task, spawn};
+use crate::spawn;
 use agents::{Agents, Answer, ReadError};
 use log::{Ask, Log, ReadFailure};
 use piece::{Cursor, Piece, PieceFrame};
@@ -72,7 +73,7 @@ pub(crate) struct Reading {
     need: watch::Sender<Option<Need>>,
     hurry: watch::Sender<bool>,
     events: mpsc::Receiver<Event>,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// What the recording is read for.
@@ -111,7 +112,7 @@ impl Reading {
             refused: BTreeSet::new(),
             broke_off: None,
         };
-        Self { need, hurry, events, _task: Task(spawn(reader.run(log)).abort_handle()) }
+        Self { need, hurry, events, _task: AbortOnDropHandle::new(spawn(reader.run(log))) }
     }
 
     /// The next event; cancel-safe. `None` never comes while this value lives.

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use mtxfleet_wire::{FleetView, LegId, Liveness, NodeId, NodeState, Role, ServerHealth, StreamView, rendezvous_score};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 use crate::agent::get;
 use crate::config::CheckedConfig;
 use crate::leg_change::{Action, Input, LegChange, Limits, State, Target};
-use crate::{Task, spawn};
+use crate::spawn;
 
 /// How often the agents are asked where nodes and legs are.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ pub(crate) struct Places {
 pub(crate) struct Spread {
     places: watch::Receiver<Arc<Places>>,
     rest: watch::Sender<bool>,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Spread {
@@ -63,7 +64,7 @@ impl Spread {
                 let _ = tokio::time::timeout(LOOK_SELDOM - LOOK_EVERY, resting.wait_for(|rest| !*rest)).await;
             }
         });
-        Self { places, rest, _task: Task(task.abort_handle()) }
+        Self { places, rest, _task: AbortOnDropHandle::new(task) }
     }
 
     /// Whether there is little to look for.
