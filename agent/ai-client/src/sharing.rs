@@ -14,7 +14,7 @@ use crate::uplink::{Figures, tell_records};
 use crate::vouching::Vouching;
 use crate::{lock, notices};
 
-/// Events that may wait for a stream.
+/// Events that may wait on their way from Redis or an agent.
 const QUEUE: usize = 64;
 
 /// A connection that no stream needs ends within this.
@@ -41,33 +41,12 @@ struct Listener {
     events: mpsc::Sender<FleetEvent>,
 }
 
-/// Tells a stream of its fleet, and the fleet of the stream, until nobody receives any more.
-pub(crate) async fn run(
-    settings: CheckedConfig,
-    http: reqwest::Client,
-    figures: Figures,
-    events: mpsc::Sender<FleetEvent>,
-) {
-    loop {
-        let mut heard = join(&settings, &http, &figures);
-        loop {
-            let event = tokio::select! {
-                event = heard.recv() => event,
-                () = events.closed() => return,
-            };
-            // The runtime on which the others followed the fleet may have ended.
-            let Some(event) = event else { break };
-            if events.send(event).await.is_err() {
-                return;
-            }
-        }
-    }
-}
-
-fn join(settings: &CheckedConfig, http: &reqwest::Client, figures: &Figures) -> mpsc::Receiver<FleetEvent> {
-    let (events, heard) = mpsc::channel(QUEUE);
+/// Tells a stream of its fleet, and the fleet of the stream, until the receiver is dropped.
+pub(crate) fn join(settings: &CheckedConfig, http: &reqwest::Client, figures: Figures) -> mpsc::Receiver<FleetEvent> {
+    // Free space for a whole queue of the feed's, while the stream is busy with the one before.
+    let (events, heard) = mpsc::channel(2 * QUEUE);
     let (worker, stream) = (settings.worker.clone(), settings.stream.clone());
-    let listener = Listener { worker, stream, figures: figures.clone(), events };
+    let listener = Listener { worker, stream, figures, events };
     let mut feeds = lock(&FEEDS);
     feeds.retain(|(_, feed)| feed.strong_count() > 0);
     let runtime = Some(tokio::runtime::Handle::current().id());
@@ -124,11 +103,12 @@ impl Feed {
     }
 
     fn tell(&self, event: &FleetEvent) {
-        lock(&self.listeners).retain(|listener| match event_for(event, &listener.worker, &listener.stream) {
-            // One that does not take 64 events is stuck; it joins anew if it ever goes on.
-            Some(event) => listener.events.try_send(event).is_ok(),
-            None => !listener.events.is_closed(),
-        });
+        for listener in &*lock(&self.listeners) {
+            if let Some(event) = event_for(event, &listener.worker, &listener.stream) {
+                // One whose queue is full is stuck, and misses it.
+                let _ = listener.events.try_send(event);
+            }
+        }
     }
 
     /// What came by Redis. A notice moves nobody yet: by the time that the order comes it is known whom it may name.
@@ -282,21 +262,9 @@ mod tests {
                 StreamConfig { agents: vec![url.clone()], ..StreamConfig::new(name, "w", "rtsp://127.0.0.1", "lab") };
             let settings = CheckedConfig::try_from(config).expect("valid");
             key = settings.speaks_by;
-            let (events, heard) = mpsc::channel(4);
-            tokio::spawn(run(settings, http.clone(), figures(), events));
-            streams.push(heard);
+            streams.push(join(&settings, &http, figures()));
         }
         clients.recv().await.expect("one comes");
-        let listeners = || {
-            let feed = lock(&FEEDS).iter().find(|(of, _)| *of == key).and_then(|(_, feed)| feed.upgrade());
-            feed.map_or(0, |feed| lock(&feed.listeners).len())
-        };
-        let joined = async {
-            while listeners() < names.len() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), joined).await.expect("all have joined");
         tell.send_replace(true);
         for (name, heard) in names.iter().zip(&mut streams) {
             let event =
@@ -332,9 +300,7 @@ mod tests {
         let open = |worker: &str| {
             let agents = vec![url.clone()];
             let config = StreamConfig { agents, ..StreamConfig::new("cam1", worker, "rtsp://127.0.0.1", "lab") };
-            let (events, heard) = mpsc::channel(4);
-            tokio::spawn(run(CheckedConfig::try_from(config).expect("valid"), http.clone(), figures(), events));
-            heard
+            join(&CheckedConfig::try_from(config).expect("valid"), &http, figures())
         };
         let within = Duration::from_secs(20);
         let mut first = open("w1");

@@ -20,7 +20,7 @@ use crate::session::{Outlets, Session};
 use crate::uplink::Figures;
 use crate::{access, agent, sharing, spawn, uplink};
 
-/// Events that wait for the session, and reports that wait for the uplink.
+/// Reports that wait for the uplink.
 const QUEUE: usize = 64;
 
 /// How long [`Stream::close`] waits for the last reports after the legs are closed.
@@ -160,14 +160,13 @@ impl Stream {
         };
         let (to_app, items) = mpsc::channel(settings.given.buffer);
         let (to_uplink, reports) = mpsc::channel(QUEUE);
-        let (to_session, events) = mpsc::channel(QUEUE);
         let (ready, opened) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
         let (to_status, status) = watch::channel(Status::opening());
         let (to_lag, lag) = watch::channel(Lag::default());
         // The notices end when the session, which receives them, does; the uplink when it has no sender any more.
         let figures = Figures { status: status.clone(), lag: lag.clone() };
-        spawn(sharing::run(settings.clone(), http.clone(), figures, to_session));
+        let events = sharing::join(&settings, &http, figures);
         let uplink = spawn(uplink::run(settings.clone(), http.clone(), reports));
         let outlets =
             Outlets { to_app, reports: to_uplink, status: to_status, lag: to_lag.clone(), ready, without_packets };
