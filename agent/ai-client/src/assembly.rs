@@ -11,12 +11,12 @@ use mtxfleet_wire::StitchCounters;
 
 use crate::budget::Share;
 use crate::clock::wall_now;
-use crate::frame::{self, Discontinuity, Frame, Item, Track};
+use crate::frame::{self, Frame, Item, Track};
 use crate::ledger::{Entry, Ledger};
 use crate::leg::LegItem;
 use crate::pace::Pace;
 use crate::playback;
-use crate::resume::{Entry as Entered, HandedOver, Live, Need, Out, Splice};
+use crate::resume::{HandedOver, Live, Out, Splice};
 use crate::wall::{self, WallClock};
 
 /// A frame of before this life can have a later time than its beginning: by another node's clock, and by the order of
@@ -55,8 +55,10 @@ pub(crate) struct Assembly {
     /// The first video track, or the first track where there is none.
     watched: usize,
     pace: Pace,
-    /// Of the watched track, where recordings can be had.
-    splice: Option<Splice<Frame>>,
+    /// Of the watched track. Whatever makes it give frames goes through the assembly, which fetches them.
+    pub splice: Splice<Frame>,
+    /// There are recordings or checkpoints. Without, frames go past the splice, which stays empty, and need no hash.
+    is_spliced: bool,
     /// Handovers without proof, as last told.
     unproven: u64,
     /// The same when the present handover began, or a leg was lost.
@@ -97,9 +99,9 @@ impl Assembly {
         let stitch = Stitch::new(tracks.iter().map(of_stitch).collect(), StitchConfig::default());
         let clocks = tracks.iter().map(|track| WallClock::new(track.clock_rate)).collect();
         let watched = tracks.iter().position(|track| track.media == "video").unwrap_or(0);
-        let needed = |track: &&Track| ledger.is_some() || recordings && track.codec != Codec::Other;
-        let splice = tracks.get(watched).filter(needed);
-        let splice = splice.map(|track| Splice::new(watched, track.clock_rate));
+        let needed = |track: &Track| ledger.is_some() || recordings && track.codec != Codec::Other;
+        let is_spliced = tracks.get(watched).is_some_and(needed);
+        let splice = Splice::new(watched, tracks.get(watched).map_or(1, |track| track.clock_rate));
         Self {
             started,
             tracks,
@@ -113,6 +115,7 @@ impl Assembly {
             watched,
             pace: Pace::default(),
             splice,
+            is_spliced,
             unproven: 0,
             unproven_before: 0,
             unserved: Duration::ZERO,
@@ -263,13 +266,10 @@ impl Assembly {
     /// None ever falls: a gap counts as a loss once no recording fills it, and a frame once it goes out.
     pub(crate) fn counters(&self) -> StitchCounters {
         let counted = self.stitch.counters();
-        let of_splice = |figure: fn(&Splice<Frame>) -> u64| self.splice.as_ref().map_or(0, figure);
-        let replayed = of_splice(|splice| splice.replayed);
-        let undecided = self.splice.as_ref().map(Splice::undecided).unwrap_or_default();
-        let dropped = of_splice(|splice| splice.given_before) + undecided.frames;
-        let repaired_packets = of_splice(|splice| splice.repaired_packets);
+        let Splice { replayed, given_before, repaired_packets, .. } = self.splice;
+        let undecided = self.splice.undecided();
         StitchCounters {
-            frames: (counted.frames + replayed).saturating_sub(dropped),
+            frames: (counted.frames + replayed).saturating_sub(given_before + undecided.frames),
             handovers: counted.handovers,
             unproven_handovers: self.unproven,
             lost_packets: counted.lost_packets.saturating_sub(repaired_packets + undecided.packets),
@@ -279,15 +279,9 @@ impl Assembly {
         }
     }
 
-    /// Frames handed over from recordings.
-    pub(crate) fn replayed(&self) -> u64 {
-        self.splice.as_ref().map_or(0, |splice| splice.replayed)
-    }
-
     /// A switch is undecided a little before the stitch counts it, so the figure is kept.
     fn note_unproven(&mut self) {
-        let made_up_for = |splice: &Splice<Frame>| splice.repaired_switches + splice.undecided().switches;
-        let made_up_for = self.splice.as_ref().map_or(0, made_up_for);
+        let made_up_for = self.splice.repaired_switches + self.splice.undecided().switches;
         let counted = self.stitch.counters().unproven_handovers;
         self.unproven = self.unproven.max(counted.saturating_sub(made_up_for));
     }
@@ -296,13 +290,10 @@ impl Assembly {
         while let Some(output) = self.stitch.poll() {
             match output {
                 Output::Unit(unit) => self.unit(&unit),
-                Output::Discontinuity(found) => {
-                    let found = Discontinuity::from(found);
-                    match self.splice.as_mut().filter(|_| found.track == self.watched) {
-                        Some(splice) => splice.gap(found),
-                        None => self.out.push_back(Item::Discontinuity(found)),
-                    }
+                Output::Discontinuity(gap) if self.is_spliced && gap.track.0 == self.watched => {
+                    self.splice.gap(gap.into())
                 }
+                Output::Discontinuity(gap) => self.out.push_back(Item::Discontinuity(gap.into())),
                 Output::Covered { leg, lossless } => {
                     tracing::debug!(?leg, lossless, "a leg has taken over");
                     self.covered.push(leg);
@@ -318,56 +309,46 @@ impl Assembly {
         let mut none = Bytes::new();
         let sets = self.parameters.iter_mut().find(|(leg, _)| *leg == unit.leg);
         let sets = sets.and_then(|(_, sets)| sets.get_mut(index)).unwrap_or(&mut none);
-        let now = self.started.elapsed();
         let own = unit.packets.first().map_or(0, |packet| packet.timestamp);
         let (data, parameter_sets) = frame::data(&unit.packets, unit.keyframe, track.codec, sets, self.rtp_packets);
         let wall = clock.of_frame(unit.leg, own, unit.rtp_time);
         let later = wall.is_none().then(|| Box::new(clock.later(unit.rtp_time)));
-        let frame = Frame {
-            track: index,
-            codec: track.codec,
-            rtp_time: unit.rtp_time,
+        let mut frame = Frame {
             wall,
-            keyframe: unit.keyframe,
-            data,
             parameter_sets,
-            received: self.started + (unit.received + self.unread).min(now),
-            recorded: false,
-            decode_only: false,
-            replayed: self.may_be_known(wall_now()),
-            skipped: 0,
-            entry: None,
+            replayed: self.may_be_known(wall_now),
             packets: self.rtp_packets.then(|| unit.packets.clone()),
             later,
+            ..Frame::new(index, track.codec, unit.rtp_time, unit.keyframe, data)
         };
+        frame.received = frame.received.min(self.started + unit.received + self.unread);
         if index != self.watched {
             return self.out(frame);
         }
-        let hash = if self.splice.is_some() { unit.content_hash(track.codec) } else { 0 };
-        let Some(splice) = &mut self.splice else {
+        if !self.is_spliced {
             self.show(unit.rtp_time);
             return self.out(frame);
-        };
-        let (time, wall) = (unit.rtp_time, taken(frame.wall));
-        splice.live(Live { hash, time, wall, read: wall_now(), received: unit.received, frame });
+        }
+        let (hash, read) = (unit.content_hash(track.codec), wall_now());
+        let (time, wall) = (unit.rtp_time, taken(frame.wall, read));
+        self.splice.live(Live { hash, time, wall, read, received: unit.received, frame });
         self.weigh();
     }
 
     /// Keeps what waits within bounds.
     fn weigh(&mut self) {
-        let held = |splice: &Splice<Frame>| splice.held_frames().map(|frame| frame.data.len()).sum();
-        let held: usize = self.splice.as_ref().map_or(0, held);
+        let held: usize = self.splice.held_frames().map(|frame| frame.data.len()).sum();
         self.is_full = !self.share.hold(self.out_bytes + held);
         // What waits for the application goes as that takes it.
         let is_too_much = self.is_full && held >= self.out_bytes;
-        let Some(splice) = self.splice.as_mut().filter(|splice| is_too_much || splice.held() > MOST_HELD) else {
+        if !self.is_spliced || !is_too_much && self.splice.held() <= MOST_HELD {
             return;
-        };
-        if splice.let_go() {
+        }
+        if self.splice.let_go() {
             tracing::debug!("too many live frames wait for the recording, which has them, too: they are let go");
         } else {
             tracing::warn!("too many live frames wait for the recording; they go on without it");
-            splice.abandon();
+            self.splice.abandon();
         }
     }
 
@@ -377,14 +358,14 @@ impl Assembly {
     }
 
     /// Whether an earlier life may have had a frame of this time.
-    fn may_be_known(&self, wall: Duration) -> bool {
-        self.born.is_some_and(|born| wall < born + CLOCKS_APART)
+    fn may_be_known(&self, wall: impl FnOnce() -> Duration) -> bool {
+        self.born.is_some_and(|born| wall() < born + CLOCKS_APART)
     }
 
     /// What the splice has for the application.
     fn give(&mut self) {
         self.note_unproven();
-        while let Some(out) = self.splice.as_mut().and_then(Splice::poll) {
+        while let Some(out) = self.splice.poll() {
             let frame = match out {
                 Out::Live { known, frame } => {
                     // What was read before says it of a camera that has only now been opened again.
@@ -395,7 +376,7 @@ impl Assembly {
                     rtp_time: known.time,
                     wall: UNIX_EPOCH.checked_add(wall),
                     decode_only,
-                    replayed: self.may_be_known(known.wall),
+                    replayed: self.may_be_known(|| known.wall),
                     entry: if decode_only { None } else { self.note(known) },
                     ..frame
                 },
@@ -416,15 +397,6 @@ impl Assembly {
         self.ledger.as_ref().map(|ledger| ledger.note(known))
     }
 
-    /// What is to be read of a recording.
-    pub(crate) fn need(&self) -> Option<Need> {
-        self.splice.as_ref()?.need()
-    }
-
-    pub(crate) fn wants_recording(&self) -> bool {
-        self.splice.as_ref().is_some_and(Splice::wants_recording)
-    }
-
     /// For the recording's reader; `None` when there is nothing to be had.
     pub(crate) fn wanted(&self) -> Option<playback::Wanted> {
         let track = self.tracks.get(self.watched).filter(|track| self.recordings && track.codec != Codec::Other)?;
@@ -434,108 +406,45 @@ impl Assembly {
 
     /// Goes on after these frames, of an earlier life: a recording gives what came since, and live frames wait for it.
     pub(crate) fn resume(&mut self, tail: Vec<HandedOver>) {
-        if let Some(splice) = &mut self.splice {
-            self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
-            splice.resume(tail);
-            self.born = Some(wall_now());
-        }
-    }
-
-    /// No leg delivers.
-    pub(crate) fn lost_legs(&mut self) {
-        if let Some(splice) = &mut self.splice {
-            splice.lost_legs();
-        }
-    }
-
-    pub(crate) fn begin(&mut self, place: Entered) {
-        if let Some(splice) = &mut self.splice {
-            splice.begin(place);
-        }
+        self.taken = tail.last().and_then(|last| Some((last.time, UNIX_EPOCH.checked_add(last.wall)?)));
+        self.splice.resume(tail);
+        self.born = Some(wall_now());
     }
 
     /// The next frame of the recording.
     pub(crate) fn recorded(&mut self, mut unit: playback::Unit) {
-        let (Some(splice), Some(track)) = (&mut self.splice, self.tracks.get(self.watched)) else { return };
+        let Some(track) = self.tracks.get(self.watched) else { return };
         let (packets, keyframe) = (std::mem::take(&mut unit.frame), unit.keyframe);
         // A recording has its parameter sets in it; where not, those that the camera has now are the best guess.
         let mut sets = self.parameters.last().and_then(|(_, sets)| sets.get(self.watched)).cloned().unwrap_or_default();
         let (data, parameter_sets) = frame::data(&packets, keyframe, track.codec, &mut sets, self.rtp_packets);
-        let frame = Frame {
-            track: self.watched,
-            codec: track.codec,
-            rtp_time: 0,
-            wall: None,
-            keyframe,
-            data,
-            parameter_sets,
-            received: Instant::now(),
-            recorded: true,
-            decode_only: false,
-            replayed: false,
-            skipped: 0,
-            entry: None,
-            packets: self.rtp_packets.then(|| Arc::new(packets)),
-            later: None,
-        };
-        splice.recorded(unit.with(frame));
+        let packets = self.rtp_packets.then(|| Arc::new(packets));
+        let frame = Frame::new(self.watched, track.codec, 0, keyframe, data);
+        self.splice.recorded(unit.with(Frame { parameter_sets, recorded: true, packets, ..frame }));
         self.give();
-    }
-
-    /// Its turn to read the recording will come.
-    pub(crate) fn promise_recording(&mut self) {
-        if let Some(splice) = &mut self.splice {
-            splice.promise();
-        }
     }
 
     /// The recording has given all that there is so far: live frames follow soon.
     pub(crate) fn caught_up(&mut self) {
-        if let Some(splice) = &mut self.splice {
-            splice.caught_up();
-        }
+        self.splice.caught_up();
         self.give();
-    }
-
-    /// The recording gives nothing for a moment: live frames wait for it from now on.
-    pub(crate) fn hold_live(&mut self) {
-        if let Some(splice) = &mut self.splice {
-            splice.hold_live();
-        }
     }
 
     /// The recording will not give what is missing.
     pub(crate) fn abandon(&mut self) {
-        if let Some(splice) = &mut self.splice {
-            splice.abandon();
-        }
+        self.splice.abandon();
         self.give();
-    }
-
-    /// Live frames wait for the recording, or are let go until it is near.
-    pub(crate) fn waits_for_recording(&self) -> bool {
-        self.splice.as_ref().is_some_and(|splice| splice.held() > 0 || splice.lets_go())
-    }
-
-    /// Live frames that wait.
-    pub(crate) fn held(&self) -> usize {
-        self.splice.as_ref().map_or(0, Splice::held)
-    }
-
-    pub(crate) fn is_filling(&self) -> bool {
-        self.splice.as_ref().is_some_and(Splice::is_filling)
     }
 
     /// How far the application is behind the camera, while frames come from a recording.
     pub(crate) fn backlog(&self) -> Duration {
-        self.splice.as_ref().map_or(Duration::ZERO, |splice| splice.backlog(wall_now()))
+        self.splice.backlog(wall_now())
     }
 }
 
 /// When a live frame was taken. What was reported is believed as far as it explains why the frame is read only now; a clock
 /// may be wrong by any time.
-fn taken(reported: Option<SystemTime>) -> Duration {
-    let now = wall_now();
+fn taken(reported: Option<SystemTime>, now: Duration) -> Duration {
     let reported = reported.and_then(|wall| wall.duration_since(UNIX_EPOCH).ok());
     reported.filter(|wall| *wall <= now && now - *wall <= LONGEST_UNREAD).unwrap_or(now)
 }

@@ -91,7 +91,7 @@ impl Replay {
         }
         match event {
             Event::Begin(entry) => {
-                assembly.begin(entry);
+                assembly.splice.begin(entry);
                 (self.at_end, self.progress) = (false, now);
                 return;
             }
@@ -105,11 +105,11 @@ impl Replay {
                 self.at_end = true;
             }
             Event::BrokeOff(why) | Event::Failed(why) | Event::Unknown(why) => {
-                assembly.hold_live();
+                assembly.splice.hold_live();
                 self.note_trouble(why);
             }
             Event::Busy(why) => {
-                assembly.promise_recording();
+                assembly.splice.promise();
                 if now.saturating_sub(*self.busy_since.get_or_insert(now)) < LONGEST_BUSY {
                     self.progress = now;
                 }
@@ -117,22 +117,22 @@ impl Replay {
             }
             Event::Nothing(why) => {
                 self.note_trouble(why);
-                if assembly.waits_for_recording() {
+                if assembly.splice.waits_for_recording() {
                     self.give_up(assembly);
                 }
             }
         }
         if let Some(reading) = &self.reading {
-            reading.go_on(assembly.need());
+            reading.go_on(assembly.splice.need());
         }
     }
 
     /// Begins and ends reading as it is needed, and gives up what takes too long.
     pub(crate) fn tend(&mut self, now: Duration, assembly: &mut Assembly) {
         let passed = now.saturating_sub(std::mem::replace(&mut self.now, now));
-        if !assembly.wants_recording() {
+        if !assembly.splice.wants_recording() {
             if self.reading.take().is_some() {
-                tracing::debug!(frames = assembly.replayed() - self.frames, "the recording is read no more");
+                tracing::debug!(frames = assembly.splice.replayed - self.frames, "the recording is read no more");
             }
             (self.began, self.busy_since, self.waited, self.trouble) = (None, None, false, None);
             return;
@@ -140,19 +140,19 @@ impl Replay {
         let Some(wanted) = assembly.wanted() else {
             return assembly.abandon();
         };
-        let waits = assembly.waits_for_recording();
+        let waits = assembly.splice.waits_for_recording();
         // An application that is behind makes the recording wait, and not the other way round.
         if assembly.waiting() > 0 {
             self.progress = now;
         }
         if waits != self.waited || self.began.is_none() || self.at_end || self.busy_since.is_some() {
-            self.race.begin(now, assembly.backlog(), assembly.replayed());
+            self.race.begin(now, assembly.backlog(), assembly.splice.replayed);
         }
         if waits != self.waited || self.began.is_none() {
             (self.waited, self.progress, self.silence) = (waits, now, Duration::ZERO);
         }
-        if assembly.held() != self.held.0 {
-            self.held = (assembly.held(), now);
+        if assembly.splice.held() != self.held.0 {
+            self.held = (assembly.splice.held(), now);
         }
         let in_vain = self.in_vain.is_some_and(|at| now.saturating_sub(at) < REMEMBERED);
         let silent = self.held.0 > 0 && now.saturating_sub(self.held.1) >= SILENT_AFTER;
@@ -164,10 +164,10 @@ impl Replay {
             self.progress += passed;
         }
         if self.reading.is_none()
-            && let Some(need) = assembly.need()
+            && let Some(need) = assembly.splice.need()
         {
             tracing::info!("frames are missing; the recording is read");
-            self.frames = assembly.replayed();
+            self.frames = assembly.splice.replayed;
             self.began = Some((now, assembly.backlog()));
             (self.at_end, self.unknown) = (false, false);
             let wanted = Wanted { in_vain, ..wanted };
@@ -204,13 +204,13 @@ impl Replay {
     }
 
     fn note_progress(&mut self, now: Duration, assembly: &mut Assembly) {
-        let frames = assembly.replayed();
+        let frames = assembly.splice.replayed;
         if frames > self.frames {
             (self.frames, self.busy_since) = (frames, None);
             // It may have fallen far behind the camera since it was read to its end.
             let is_behind = assembly.backlog() > self.settings.given.recording_timeout;
             if is_behind {
-                assembly.promise_recording();
+                assembly.splice.promise();
             }
             if !self.at_end || is_behind {
                 self.progress = now;

@@ -296,7 +296,12 @@ impl<T> Splice<T> {
         true
     }
 
-    pub(crate) fn lets_go(&self) -> bool {
+    /// Live frames wait for the recording, or are dropped until it is near.
+    pub(crate) fn waits_for_recording(&self) -> bool {
+        !self.held.is_empty() || self.lets_go()
+    }
+
+    fn lets_go(&self) -> bool {
         self.filling.as_ref().is_some_and(|filling| filling.lets_go)
     }
 

@@ -244,7 +244,7 @@ impl Session {
     /// bounds, so that a node can drain, and a lost leg be replaced, whatever the application is busy with.
     fn has_room(&self) -> bool {
         let Some(assembly) = &self.assembly else { return true };
-        let is_brought_up = assembly.is_filling() || self.leg_changes.state() != State::Live;
+        let is_brought_up = assembly.splice.is_filling() || self.leg_changes.state() != State::Live;
         let items = assembly.waiting();
         items == 0 || (is_brought_up && items < MOVE_ITEMS && !assembly.is_full())
     }

@@ -2,7 +2,7 @@ use super::*;
 use crate::budget::{Budget, OWN};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::replay::Replay;
-use crate::resume::Recorded;
+use crate::resume::{Entry as Entered, Recorded};
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -69,7 +69,7 @@ fn what_a_recording_may_still_fill_does_not_count_as_lost() {
     let leg = assembly.open_leg(ms(0), &[]);
     push_frames(&mut assembly, leg, (0..25).chain(35..60));
     (0..30).for_each(|tick| assembly.tick(ms(2_400 + 100 * tick)));
-    assert!(assembly.is_filling());
+    assert!(assembly.splice.is_filling());
     let waiting = assembly.counters();
     assert_eq!((waiting.lost_packets, waiting.frames), (0, 25));
     assembly.abandon();
@@ -88,8 +88,8 @@ fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_th
         assembly.resume((0..20).map(|n| HandedOver { hash: n, time: 3_600 * n as i64, wall: taken(n) }).collect());
         assembly.born = Some(born);
         let clock_ahead = ahead.as_millis() as i64 - behind.as_millis() as i64;
-        let filling = assembly.need().expect("a recording is wanted").filling;
-        assembly.begin(Entered { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
+        let filling = assembly.splice.need().expect("a recording is wanted").filling;
+        assembly.splice.begin(Entered { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
         for n in 0..100 {
             let wall = taken(n) + ahead - behind;
             let (ticks, keyframe, lead) = (3_600 * n as i64, n == 0, n < 20);
@@ -151,12 +151,12 @@ async fn live_frames_that_are_let_go_for_a_recording_wait_again_when_it_is_gone(
     for gone in [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown] {
         let (mut assembly, leg, mut replay) = packets_were_lost();
         replay.apply(ms(2_400), playback::Event::Busy("others are served".to_owned()), &mut assembly);
-        assert!(assembly.splice.as_mut().is_some_and(Splice::let_go), "it is promised");
+        assert!(assembly.splice.let_go(), "it is promised");
         push_frames(&mut assembly, leg, 60..85);
-        assert_eq!(assembly.held(), 0);
+        assert_eq!(assembly.splice.held(), 0);
         replay.apply(ms(3_400), gone("its agent went".to_owned()), &mut assembly);
         push_frames(&mut assembly, leg, 85..110);
-        assert!(assembly.held() >= 25, "{}", assembly.held());
+        assert!(assembly.splice.held() >= 25, "{}", assembly.splice.held());
     }
 }
 
@@ -183,17 +183,17 @@ fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are
         (0..25).for_each(|n| push(&mut assembly, n));
         let first = 35;
         (first..first + bound - 10).for_each(|n| push(&mut assembly, n));
-        assert!(assembly.is_filling() && assembly.held() > 0, "{size}: fewer than the bound are held");
+        assert!(assembly.splice.is_filling() && assembly.splice.held() > 0, "{size}: fewer than the bound are held");
         if promised {
-            assembly.promise_recording();
+            assembly.splice.promise();
         }
         (first + bound - 10..first + bound + 20).for_each(|n| push(&mut assembly, n));
         if promised {
-            assert!(assembly.is_filling() && assembly.waits_for_recording(), "it is yet to come");
-            assert_eq!((assembly.held(), assembly.counters().frames), (0, 25));
+            assert!(assembly.splice.is_filling() && assembly.splice.waits_for_recording(), "it is yet to come");
+            assert_eq!((assembly.splice.held(), assembly.counters().frames), (0, 25));
             continue;
         }
-        assert!(!assembly.is_filling(), "{size}: they go on without it");
+        assert!(!assembly.splice.is_filling(), "{size}: they go on without it");
         let counted = assembly.counters();
         assert_eq!((counted.lost_packets, counted.replayed), (10, 0), "{size}");
         assert!(counted.frames as usize >= 25 + bound, "{size}: {counted:?}");
@@ -220,7 +220,7 @@ async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_
             let item = LegItem::Rtp { track: 0, sequence: n, timestamp, marker: true, payload };
             assembly.push(ms(40 * u64::from(n)), leg, item);
         }
-        assert_eq!(assembly.is_filling(), !failed, "failed: {failed}");
+        assert_eq!(assembly.splice.is_filling(), !failed, "failed: {failed}");
     }
 }
 
@@ -247,7 +247,7 @@ fn of_an_application_that_is_behind_the_recording_is_asked_for_when_its_frames_w
         assembly.push(ms(0), leg, LegItem::Report { track: 0, ntp: from_1900 << 32, rtp: 0 });
         let payload = Bytes::from(vec![0x65, 0x88, 0]);
         assembly.push(ms(0), leg, LegItem::Rtp { track: 0, sequence: 0, timestamp: 0, marker: true, payload });
-        assembly.lost_legs();
+        assembly.splice.lost_legs();
         let behind = assembly.backlog().as_secs();
         assert!((expected..=expected + 2).contains(&behind), "taken {ago} s ago, and {behind} s behind");
     }
@@ -279,7 +279,7 @@ async fn a_camera_that_nobody_records_stands_still_at_the_first_loss_and_hardly_
             let now = ms(from + after);
             replay.tend(now, assembly);
             replay.apply(now, playback::Event::Unknown("nobody knows of any".to_owned()), assembly);
-            !assembly.is_filling()
+            !assembly.splice.is_filling()
         });
         given_up.expect("it waits for ever")
     };
@@ -289,7 +289,7 @@ async fn a_camera_that_nobody_records_stands_still_at_the_first_loss_and_hardly_
         while assembly.take().is_some() {}
         let first = 60 + 40 * (minute as u16 - 1) + 10;
         push_frames(&mut assembly, leg, first..first + 30);
-        assert!(assembly.is_filling(), "packets are missing before {first}");
+        assert!(assembly.splice.is_filling(), "packets are missing before {first}");
         while assembly.take().is_some() {}
         let after = given_up_after(&mut assembly, 60_000 * minute);
         assert!(after <= 1_100, "given up after {after} ms, {minute} min later");
@@ -303,7 +303,7 @@ async fn live_frames_wait_while_agents_are_busy_with_others_but_not_for_ever() {
     for second in 0..200 {
         let now = Duration::from_secs(second);
         replay.tend(now, &mut assembly);
-        if !assembly.is_filling() {
+        if !assembly.splice.is_filling() {
             given_up = Some(second);
             break;
         }
@@ -321,7 +321,7 @@ fn camera_that_went_off() -> (Assembly, LegKey, Replay) {
     let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
     let leg = assembly.open_leg(ms(0), &[]);
     push_frames(&mut assembly, leg, 0..25);
-    assembly.lost_legs();
+    assembly.splice.lost_legs();
     (assembly, leg, Replay::new(&settings, reqwest::Client::new()))
 }
 

@@ -179,7 +179,7 @@ impl Session {
         drop(self.remove(index));
         self.apply(Input::Ended(&id, why));
         if let (None, Some(assembly)) = (self.leg_changes.current(), &mut self.assembly) {
-            assembly.lost_legs();
+            assembly.splice.lost_legs();
         }
     }
 
@@ -209,7 +209,8 @@ impl Session {
         }
         self.apply(Input::Tick);
         // A recording is read as fast as the application takes it.
-        let excused = self.assembly.as_ref().is_some_and(Assembly::wants_recording) && self.replay.gains();
+        let excused =
+            self.assembly.as_ref().is_some_and(|assembly| assembly.splice.wants_recording()) && self.replay.gains();
         self.unread.look(now, super::waiting_in(&self.to_app), excused);
     }
 }

@@ -36,7 +36,7 @@ impl Session {
 
     pub(super) fn report_move(&mut self) {
         let (now, frames) = (self.now(), self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames));
-        let filling = self.assembly.as_ref().is_some_and(Assembly::is_filling);
+        let filling = self.assembly.as_ref().is_some_and(|assembly| assembly.splice.is_filling());
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
                 Action::Moved { .. } => (FRAME_AFTER_MOVE, false),
