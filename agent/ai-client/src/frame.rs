@@ -135,8 +135,8 @@ impl Frame {
     /// them, so they are not given: [`Frame::rtp_time`] is the time of all of them. Empty unless
     /// [`crate::StreamConfig::rtp_packets`] is set.
     pub fn packets(&self) -> impl Iterator<Item = Packet<'_>> {
-        let packets = self.packets.iter().flat_map(|packets| packets.iter());
-        packets.map(|packet| Packet { payload: &packet.payload, marker: packet.marker })
+        let packets = self.packets.as_deref().map(Vec::as_slice).unwrap_or_default();
+        packets.iter().map(|packet| Packet { payload: &packet.payload, marker: packet.marker })
     }
 }
 
@@ -247,7 +247,9 @@ pub(crate) fn data(
     if codec == Codec::Other || as_packets && !keyframe {
         return (payloads(), None);
     }
-    let bytes = mtxfleet_stitch::annex_b(codec, packets);
+    // Who takes packets needs the parameter sets alone, which stand before the pictures.
+    let first_slice = packets.iter().position(|packet| as_packets && mtxfleet_stitch::is_slice(codec, &packet.payload));
+    let bytes = mtxfleet_stitch::annex_b(codec, first_slice.map_or(packets, |at| &packets[..=at]));
     if !keyframe {
         return (Data::AnnexB(bytes), None);
     }
@@ -349,6 +351,16 @@ mod tests {
         assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50], &[0x26, 1]])), 7);
         assert_eq!(delimiter_len(Codec::H265, &annex_b(&[&[0x46, 1, 0x50]])), 0, "nothing comes after it");
     }
+
+    #[test]
+    fn who_takes_packets_learns_of_parameter_sets_also_in_the_packet_of_the_first_slice() {
+        let packet = |bytes| RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: Bytes::from_static(bytes) };
+        let packets = [&[0x67, 1][..], &[24, 0, 2, 0x68, 2, 0, 2, 0x65, 0x88], &[0x65, 0x44]].map(packet);
+        let (data, sets) = data(&packets, true, Codec::H264, &mut Bytes::new(), true);
+        assert_eq!(data, Data::Payloads(packets.map(|packet| packet.payload).to_vec()));
+        assert_eq!(sets, Some(ParameterSets { annex_b: annex_b(&[&[0x67, 1], &[0x68, 2]]).into(), in_frame: true }));
+    }
+
     #[test]
     fn a_keyframe_without_parameter_sets_gets_the_cameras_last_ones_and_not_older() {
         let packet =

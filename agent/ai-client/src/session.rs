@@ -273,11 +273,11 @@ impl Session {
             }
             actions.into_iter().for_each(|action| self.perform(action));
         }
-        self.report_move();
+        let now = self.now();
+        self.report_move(now);
         if let Some(spread) = &self.spread {
             spread.rest(self.leg_changes.are_apart());
         }
-        let now = self.now();
         while let Some(assembly) = &mut self.assembly
             && let Ok(room) = self.to_app.try_reserve()
             && let Some(item) = assembly.take()
@@ -290,7 +290,7 @@ impl Session {
         if let Some(assembly) = &mut self.assembly {
             self.replay.tend(now, assembly);
         }
-        self.publish();
+        self.publish(now);
     }
 
     fn perform(&mut self, action: Action) {
@@ -353,7 +353,7 @@ impl Session {
         for id in self.legs.iter().map(|running| running.id.clone()).collect::<Vec<_>>() {
             self.close(&id);
         }
-        self.publish();
+        self.publish(self.now());
         self.status.send_modify(|status| (status.state, status.leg, status.legs) = (State::Closed, None, 0));
         while self.closing.join_next().await.is_some() {}
     }

@@ -34,8 +34,8 @@ impl Session {
         }
     }
 
-    pub(super) fn report_move(&mut self) {
-        let (now, frames) = (self.now(), self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames));
+    pub(super) fn report_move(&mut self, now: Duration) {
+        let frames = self.assembly.as_ref().map_or(0, |assembly| assembly.watched_frames);
         let filling = self.assembly.as_ref().is_some_and(|assembly| assembly.splice.is_filling());
         let done = |moved: &mut Moved| {
             let (longest, filling) = match moved.how {
@@ -91,11 +91,11 @@ impl Session {
         }
     }
 
-    pub(super) fn publish(&mut self) {
-        let (now, state) = (self.now(), self.leg_changes.state());
+    pub(super) fn publish(&mut self, now: Duration) {
+        let state = self.leg_changes.state();
         let delivers = matches!(state, State::Live | State::Moving);
         self.away_since = if delivers { None } else { self.away_since.or(Some(now)) };
-        if self.status.borrow().state != State::Opening {
+        if state != State::Opening {
             self.tell_outage(now);
         }
         let counters = self.assembly.as_ref().map_or_else(|| self.status.borrow().counters, Assembly::counters);
