@@ -41,23 +41,21 @@ const HOLDS_UP: Duration = Duration::from_secs(5);
 pub(crate) struct Counters {
     /// Given to its queue.
     pub packets: AtomicU64,
-    /// Not given, since the queue was full or a keyframe was waited for after that.
+    /// Not given, since the queue was full or a keyframe was waited for after that; or left out again, since newer ones came.
     pub discarded: AtomicU64,
-    /// Of these, given and left out again since newer ones came, and not in the sums of all readers yet.
-    pub left_out: AtomicU64,
     /// Bytes in the queue.
     pub queued: AtomicUsize,
 }
 
-/// Packets given and not given, of all readers that there were.
-#[derive(Debug, Default)]
-pub(crate) struct Sums {
-    pub packets: AtomicU64,
-    pub discarded: AtomicU64,
+impl Counters {
+    /// Packets given and packets discarded.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (self.packets.load(Relaxed), self.discarded.load(Relaxed))
+    }
 }
 
 /// Who reads, and where its packets go.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Reader {
     /// The interleaved channels of RTP and RTCP, for each track that was set up.
     pub channels: Vec<Option<(u8, u8)>>,
@@ -89,7 +87,6 @@ pub(crate) struct Channel {
     name: String,
     /// Cancelled when the upstream is over: readers are closed then.
     pub closed: CancellationToken,
-    pub sums: Arc<Sums>,
     /// The track whose keyframes begin what is kept.
     main: Option<usize>,
     inner: Mutex<Inner>,
@@ -103,6 +100,8 @@ struct Inner {
     numberings: Vec<Numbering>,
     kept: Kept,
     readers: Vec<Joined>,
+    /// [`Counters::counts`] of all readers that have left.
+    past: (u64, u64),
     next_id: u64,
 }
 
@@ -117,7 +116,6 @@ struct Kept {
 struct Joined {
     id: u64,
     to: Reader,
-    sums: Arc<Sums>,
     tracks: Vec<Taken>,
     /// It has lost frames, which are counted, and has not caught up since.
     behind: bool,
@@ -158,6 +156,7 @@ impl Channel {
             numberings: tracks.iter().map(numbering).collect(),
             kept: Kept::default(),
             readers: Vec::new(),
+            past: (0, 0),
             next_id: 0,
         };
         Self {
@@ -165,7 +164,6 @@ impl Channel {
             main: tracks.iter().position(is_video),
             tracks,
             closed: CancellationToken::new(),
-            sums: Arc::default(),
             inner: Mutex::new(inner),
         }
     }
@@ -185,7 +183,6 @@ impl Channel {
             id,
             tracks: self.tracks.iter().map(is_video).map(taken).collect(),
             to: reader,
-            sums: Arc::clone(&self.sums),
             behind: false,
             got_nothing: false,
             holds_up: HOLDS_UP,
@@ -205,7 +202,8 @@ impl Channel {
 
     /// Without effect when it is not there.
     pub(crate) fn leave(&self, id: u64) {
-        self.lock().readers.retain(|reader| reader.id != id);
+        let Inner { readers, past, .. } = &mut *self.lock();
+        *past = readers.extract_if(.., |reader| reader.id == id).fold(*past, |sum, reader| reader.added_to(sum));
     }
 
     /// With the parameter sets that the camera has now.
@@ -271,8 +269,13 @@ impl Channel {
 
     /// Packets given to readers and packets discarded, by reader.
     pub(crate) fn readers(&self) -> Vec<(u64, u64)> {
-        let counts = |counters: &Counters| (counters.packets.load(Relaxed), counters.discarded.load(Relaxed));
-        self.lock().readers.iter().map(|reader| counts(&reader.to.counters)).collect()
+        self.lock().readers.iter().map(|reader| reader.to.counters.counts()).collect()
+    }
+
+    /// The same of all readers that there were, together.
+    pub(crate) fn totals(&self) -> (u64, u64) {
+        let inner = self.lock();
+        inner.readers.iter().fold(inner.past, |sum, reader| reader.added_to(sum))
     }
 
     /// As they are described to who comes now.
@@ -315,6 +318,11 @@ impl Kept {
 }
 
 impl Joined {
+    fn added_to(&self, sum: (u64, u64)) -> (u64, u64) {
+        let (packets, discarded) = self.to.counters.counts();
+        (sum.0 + packets, sum.1 + discarded)
+    }
+
     fn reassure(&self, numberings: &[Numbering]) {
         let set_up = self.to.channels.iter().zip(numberings).find_map(|(channels, of)| Some(((*channels)?.1, of)));
         let Some((rtcp, numbering)) = set_up else { return };
@@ -343,9 +351,6 @@ impl Joined {
     fn offer(&mut self, unit: &Arc<Unit>, following: Following, now: Instant) {
         let Reader { channels, queue, counters, idle, .. } = &self.to;
         let Some((rtp, rtcp)) = channels.get(unit.track).copied().flatten() else { return };
-        if counters.left_out.load(Relaxed) > 0 {
-            self.sums.discarded.fetch_add(counters.left_out.swap(0, Relaxed), Relaxed);
-        }
         let taken = &mut self.tracks[unit.track];
         match taken.wait {
             Wait::Begin if !unit.keyframe => return,
@@ -366,7 +371,6 @@ impl Joined {
             return self.discard(unit);
         }
         counters.packets.fetch_add(unit.packets, Relaxed);
-        self.sums.packets.fetch_add(unit.packets, Relaxed);
         if report {
             taken.report_due = now + REPORT_PERIOD;
         }
@@ -383,7 +387,6 @@ impl Joined {
     /// Sound goes on with the next packet that has room, video at a keyframe.
     fn discard(&mut self, unit: &Unit) {
         self.to.counters.discarded.fetch_add(unit.packets, Relaxed);
-        self.sums.discarded.fetch_add(unit.packets, Relaxed);
         if self.tracks[unit.track].video {
             self.tracks[unit.track].wait = Wait::GoOn;
         }

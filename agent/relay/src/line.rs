@@ -63,7 +63,6 @@ impl Line {
             if let Outgoing::Unit { unit, .. } = left_out {
                 self.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
                 self.counters.discarded.fetch_add(unit.packets, Relaxed);
-                self.counters.left_out.fetch_add(unit.packets, Relaxed);
             }
         }
     }
@@ -95,7 +94,7 @@ mod tests {
         assert!(written.len() > 10, "{written:?}");
         let goes_on = |pair: &[u32]| pair[1] == pair[0] + 1 || pair[1].is_multiple_of(8);
         assert!(written.windows(2).all(goes_on), "{written:?}");
-        assert!(channel.sums.discarded.load(Relaxed) > 50, "the last ones are summed up with the next frame");
+        assert!(channel.totals().1 > 50);
         let left = std::iter::from_fn(|| line.try_next()).count();
         // With its headers. The writer takes off what it writes.
         assert_eq!(channel.queued(), [(written.len() + left) * 116], "bytes of what was left out are not queued");

@@ -12,7 +12,6 @@ mod succession;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -25,12 +24,12 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::channel::{Channel, Counters, QUEUE_ITEMS, Reader};
+use crate::channel::{Channel, QUEUE_ITEMS, Reader};
 use crate::message::{Headers as _, Incoming, MessageReader, interleaved};
 use crate::packet::usual_channel;
 use crate::streams::{JoinError, Lease, Streams};
 use crate::unread::Unread;
-use crate::writer::{self, Before, Idle, Outgoing};
+use crate::writer::{self, Before, Outgoing};
 
 /// A connection that does not play, and says nothing for this long, is closed. Told to clients, who keep the session
 /// alive more often. One that plays lives as long as it takes packets.
@@ -72,19 +71,10 @@ impl Opened {
     /// Who has a lease may read no other stream.
     pub(crate) fn new(streams: Arc<Streams>, lease: Option<Lease>) -> Self {
         let (queue, outgoing) = mpsc::channel(QUEUE_ITEMS);
-        let (id, is_bound, counters) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some(), Arc::default());
-        let session = Session {
-            streams,
-            queue,
-            counters,
-            idle: Arc::default(),
-            id,
-            lease,
-            is_bound,
-            channels: Vec::new(),
-            wants_fillers: false,
-            playing: None,
-        };
+        let (id, is_bound) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some());
+        let (channels, counters, idle) = Default::default();
+        let reader = Reader { channels, queue, counters, idle, wants_fillers: false };
+        let session = Session { streams, reader, id, lease, is_bound, playing: None };
         Self { session, outgoing, before: Before::default() }
     }
 
@@ -98,8 +88,8 @@ impl Opened {
         movable: Option<Movable>,
     ) {
         let Self { mut session, outgoing, before } = self;
-        let (ending, counters) = (session.streams.ending(), Arc::clone(&session.counters));
-        let shared = (Arc::clone(&counters), Arc::clone(&session.idle));
+        let (ending, counters) = (session.streams.ending(), Arc::clone(&session.reader.counters));
+        let shared = (Arc::clone(&counters), Arc::clone(&session.reader.idle));
         let mut writer = tokio::spawn(writer::write_all(write, outgoing, shared, latest, before));
         let (why, at_once) = tokio::select! {
             end = session.run(reader, movable) => match end {
@@ -126,7 +116,7 @@ impl Opened {
             }
         }
         writer.abort();
-        let (packets, discarded) = (counters.packets.load(Relaxed), counters.discarded.load(Relaxed));
+        let (packets, discarded) = counters.counts();
         tracing::info!(?peer, stream, why, packets, discarded, "a reader has left");
     }
 }
@@ -151,19 +141,14 @@ enum End {
 
 struct Session {
     streams: Arc<Streams>,
-    queue: mpsc::Sender<Outgoing>,
-    counters: Arc<Counters>,
-    idle: Arc<Idle>,
+    /// What the channel gets when it plays.
+    reader: Reader,
     /// Told to the client with its first SETUP.
     id: String,
     /// From the first DESCRIBE or SETUP on.
     lease: Option<Lease>,
     /// It may read no other stream than that of its first lease.
     is_bound: bool,
-    /// The interleaved channels of RTP and RTCP, for each track that was set up.
-    channels: Vec<Option<(u8, u8)>>,
-    /// See [`is_vlc`].
-    wants_fillers: bool,
     /// Our number at the channel.
     playing: Option<u64>,
 }
@@ -244,7 +229,7 @@ impl Session {
                 Ok(Err(error)) => {
                     if error.kind() == io::ErrorKind::InvalidData {
                         let answer = Answer::from(StatusCode::BadRequest).bytes(None, None);
-                        let _ = self.queue.send(Outgoing::Message(answer)).await;
+                        let _ = self.reader.queue.send(Outgoing::Message(answer)).await;
                     }
                     return End::Broken(error);
                 }
@@ -273,7 +258,7 @@ impl Session {
         };
         let (status, close) = (answer.response.status(), answer.close);
         let bytes = answer.bytes(Some(request), self.session_id());
-        self.queue.send(Outgoing::Message(bytes)).await.map_err(|_| End::Closed)?;
+        self.reader.queue.send(Outgoing::Message(bytes)).await.map_err(|_| End::Closed)?;
         match close {
             true => Err(End::Answered(format!("{:?}", request.method()), status.into())),
             false => Ok(()),
@@ -305,17 +290,18 @@ impl Session {
             Ok(channel) => channel,
             Err(answer) => return answer,
         };
-        self.channels.resize(channel.tracks.len(), None);
+        self.reader.channels.resize(channel.tracks.len(), None);
         let track = request.request_uri().and_then(|url| track_id(url.as_str()));
         let Some((track, ssrc)) = track.and_then(|track| Some((track, channel.ssrc(track)?))) else {
             return StatusCode::NotFound.into();
         };
         let (rtp, rtcp) = channels.unwrap_or((usual_channel(track), usual_channel(track) + 1));
-        let mut others = self.channels.iter().enumerate().filter(|(other, _)| *other != track).filter_map(|(_, c)| *c);
+        let mut others =
+            self.reader.channels.iter().enumerate().filter(|(other, _)| *other != track).filter_map(|(_, c)| *c);
         if rtp == rtcp || others.any(|(a, b)| [rtp, rtcp].contains(&a) || [rtp, rtcp].contains(&b)) {
             return StatusCode::BadRequest.into();
         }
-        self.channels[track] = Some((rtp, rtcp));
+        self.reader.channels[track] = Some((rtp, rtcp));
         let transport = format!("RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp};ssrc={ssrc:08X}");
         Answer::new(StatusCode::Ok, &[(headers::TRANSPORT, &transport)])
     }
@@ -330,9 +316,10 @@ impl Session {
             return Some(StatusCode::Ok.into());
         }
         let url = request.request_uri().map_or("", Url::as_str).trim_end_matches('/');
-        self.wants_fillers = is_vlc(request);
-        let id = lease.channel.join(self.reader(), |starts| {
-            let set_up = self.channels.iter().zip(starts).enumerate().filter(|(_, (channels, _))| channels.is_some());
+        self.reader.wants_fillers = is_vlc(request);
+        let id = lease.channel.join(self.reader.clone(), |starts| {
+            let set_up =
+                self.reader.channels.iter().zip(starts).enumerate().filter(|(_, (channels, _))| channels.is_some());
             let info = set_up.map(|(track, (_, start))| {
                 let known = start.map(|start| format!(";seq={};rtptime={}", start.sequence, start.timestamp));
                 format!("url={url}/trackID={track}{}", known.unwrap_or_default())
@@ -345,16 +332,6 @@ impl Session {
         tracing::info!(stream = %lease.stream, reader = id, "a reader plays");
         self.playing = Some(id);
         None
-    }
-
-    fn reader(&self) -> Reader {
-        Reader {
-            channels: self.channels.clone(),
-            queue: self.queue.clone(),
-            counters: Arc::clone(&self.counters),
-            idle: Arc::clone(&self.idle),
-            wants_fillers: self.wants_fillers,
-        }
     }
 
     /// The channel of the request's stream, opened where this connection holds none yet.
@@ -371,7 +348,7 @@ impl Session {
         match self.streams.join(&stream).await {
             Ok(lease) => {
                 let channel = Arc::clone(&lease.channel);
-                (self.lease, self.channels) = (Some(lease), Vec::new());
+                (self.lease, self.reader.channels) = (Some(lease), Vec::new());
                 Ok(channel)
             }
             Err(error) => {
@@ -387,7 +364,7 @@ impl Session {
 
     /// From the first SETUP on.
     fn session_id(&self) -> Option<&str> {
-        self.channels.iter().any(Option::is_some).then_some(self.id.as_str())
+        self.reader.channels.iter().any(Option::is_some).then_some(self.id.as_str())
     }
 
     /// A request may name no session, or this one.

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -119,8 +118,9 @@ impl Open {
 
 impl Totals {
     fn add(&mut self, channel: &Channel, counted: &StitchCounters) {
-        self.packets += channel.sums.packets.load(Relaxed);
-        self.discarded_packets += channel.sums.discarded.load(Relaxed);
+        let (packets, discarded) = channel.totals();
+        self.packets += packets;
+        self.discarded_packets += discarded;
         self.handovers += counted.handovers;
         self.unproven_handovers += counted.unproven_handovers;
         self.lost_packets += counted.lost_packets;
@@ -419,8 +419,12 @@ mod tests {
             waits: false,
         };
         let streams = Streams::new(settings, CancellationToken::new(), TaskTracker::new());
-        let (name, channel) = (StreamName::new("cam1").expect("valid"), Arc::new(Channel::new("cam1", Vec::new())));
-        channel.sums.packets.store(7, Relaxed);
+        let (name, channel) = (StreamName::new("cam1").expect("valid"), Arc::new(Channel::new("cam1", vec![video()])));
+        let _seats = [Seat::join(&channel, 64), Seat::join(&channel, 64)];
+        (0..3).for_each(|number| channel.push_test_unit(0, true, number, 100));
+        // What a reader got who has left counts, too.
+        channel.leave(0);
+        channel.push_test_unit(0, true, 3, 100);
         streams.adopt(&name, channel);
         assert_eq!((streams.totals().streams, streams.totals().packets), (1, 7));
         let leases = streams.lock().streams[&name].leases.clone();

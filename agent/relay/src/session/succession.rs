@@ -63,7 +63,7 @@ impl Movable {
 
 impl Session {
     pub(super) fn seat(&self) -> Seat {
-        Seat { id: self.id.clone(), channels: self.channels.clone(), wants_fillers: self.wants_fillers }
+        Seat { id: self.id.clone(), channels: self.reader.channels.clone(), wants_fillers: self.reader.wants_fillers }
     }
 
     /// `read` has come of his next message. His writer is still for as long as the answer is kept.
@@ -73,9 +73,9 @@ impl Session {
         read: &[u8],
     ) -> io::Result<oneshot::Sender<()>> {
         let (pause, paused) = oneshot::channel();
-        self.queue.try_send(Outgoing::Pause(pause)).map_err(|_| io::Error::other("his queue is full"))?;
+        self.reader.queue.try_send(Outgoing::Pause(pause)).map_err(|_| io::Error::other("his queue is full"))?;
         let (mut written, pause) = timeout(WRITTEN_WITHIN, paused).await?.map_err(io::Error::other)?;
-        written.resize(self.channels.len(), Written::default());
+        written.resize(self.reader.channels.len(), Written::default());
         let ssrc = |track| self.lease.as_ref().and_then(|lease| lease.channel.ssrc(track)).unwrap_or_default();
         let positions: Vec<_> = written.iter().enumerate().map(|(track, of)| of.position(ssrc(track))).collect();
         call.say(&(positions, read), &[socket]).await?;
@@ -91,8 +91,8 @@ impl Opened {
         let channel = session.lease.as_ref().map(|lease| Arc::clone(&lease.channel));
         let channel = channel.filter(|channel| channel.tracks.len() == channels.len());
         let channel = channel.ok_or_else(|| io::Error::other("the stream has other tracks by now"))?;
-        (session.id, session.channels, session.wants_fillers) = (id, channels, wants_fillers);
-        session.playing = channel.join(session.reader(), |_| Vec::new());
+        (session.id, session.reader.channels, session.reader.wants_fillers) = (id, channels, wants_fillers);
+        session.playing = channel.join(session.reader.clone(), |_| Vec::new());
         // Video begins at a keyframe.
         let mut queued = Vec::new();
         while queued.iter().all(|outgoing| unit(outgoing).is_none()) {
@@ -129,7 +129,7 @@ impl Opened {
             let Some(unit) = unit(outgoing) else { return false };
             let Some(last) = awaited.get_mut(unit.track).filter(|last| last.is_some()) else { return true };
             last.take_if(|last| Arc::ptr_eq(last, unit));
-            self.session.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
+            self.session.reader.counters.queued.fetch_sub(unit.bytes.len(), Relaxed);
             false
         });
         self.before = Before { written, next: queued.into() };
