@@ -5,17 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::{Metrics, MetricsListener, StreamConfig};
+use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_wire::StreamName;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use crate::metrics;
 use crate::session;
-use crate::streams::{self, StreamStatus, Streams};
+use crate::streams::{StreamStatus, Streams, StreamsSettings};
 
 /// A worker id has no more characters than this.
 const LONGEST_WORKER: usize = 128;
@@ -87,8 +84,6 @@ pub enum Error {
 pub struct Relay {
     address: SocketAddr,
     streams: Arc<Streams>,
-    shutdown: CancellationToken,
-    tasks: TaskTracker,
     metrics: Option<MetricsListener>,
 }
 
@@ -109,23 +104,13 @@ impl Relay {
         if !address.ip().is_loopback() {
             tracing::warn!(%address, "whoever reaches this address can read every stream: the relay asks for no password");
         }
-        let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let of = config.clone();
-        let upstream = move |stream: &StreamName| Some(of.of_stream(stream));
-        let figures = config.metrics.map(|listen| (listen, Metrics::default()));
-        let settings = streams::StreamsSettings {
-            upstream: Box::new(upstream),
-            linger: config.linger,
-            max_streams: config.max_streams,
-            latest: config.latest,
-            metrics: figures.as_ref().map(|(_, upstreams)| upstreams.clone()),
-            waits: false,
-        };
-        let streams = Streams::new(settings, shutdown.clone(), tasks.clone());
-        let metrics = match figures {
-            Some((listen, upstreams)) => {
+        let RelayConfig { linger, max_streams, max_connections, latest, metrics, .. } = config;
+        let upstream = Box::new(move |stream: &StreamName| Some(config.of_stream(stream)));
+        let streams = Streams::new(StreamsSettings { upstream, linger, max_streams, latest, waits: false });
+        let metrics = match metrics {
+            Some(listen) => {
                 let streams = Arc::clone(&streams);
-                let page = move || metrics::page(&streams.totals(), &streams.status(), &upstreams);
+                let page = move || streams.metrics();
                 let listener = listening(listen, MetricsListener::start(listen, page).await)?;
                 if !listener.address().ip().is_loopback() {
                     tracing::warn!(address = %listener.address(), "whoever reaches this address sees the names of all streams");
@@ -134,15 +119,9 @@ impl Relay {
             }
             None => None,
         };
-        let accepting = accept(listener, Arc::clone(&streams), config.max_connections, tasks.clone());
-        let ended = shutdown.clone();
-        tasks.spawn(async move {
-            tokio::select! {
-                () = accepting => {}
-                () = ended.cancelled() => {}
-            }
-        });
-        Ok(Self { address, streams, shutdown, tasks, metrics })
+        let accepting = accept(listener, Arc::clone(&streams), max_connections);
+        streams.tasks.spawn(streams.shutdown.clone().run_until_cancelled_owned(accepting));
+        Ok(Self { address, streams, metrics })
     }
 
     /// Where it listens.
@@ -165,15 +144,15 @@ impl Relay {
 
     /// Cuts the readers off and closes the upstreams, with TEARDOWN; a few seconds at most.
     pub async fn stop(self) {
-        self.shutdown.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.streams.shutdown.cancel();
+        self.streams.tasks.close();
+        self.streams.tasks.wait().await;
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.shutdown.cancel();
+        self.streams.shutdown.cancel();
     }
 }
 
@@ -182,7 +161,7 @@ fn listening<T>(at: SocketAddr, listening: std::io::Result<T>) -> Result<T, Erro
 }
 
 /// Does not end.
-pub(crate) async fn accept(listener: TcpListener, streams: Arc<Streams>, max: usize, tasks: TaskTracker) {
+pub(crate) async fn accept(listener: TcpListener, streams: Arc<Streams>, max: usize) {
     let places = Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS)));
     loop {
         let (socket, peer) = match listener.accept().await {
@@ -195,11 +174,7 @@ pub(crate) async fn accept(listener: TcpListener, streams: Arc<Streams>, max: us
         };
         match Arc::clone(&places).try_acquire_owned() {
             Ok(place) => {
-                let streams = Arc::clone(&streams);
-                tasks.spawn(async move {
-                    session::serve(streams, socket, BytesMut::with_capacity(16 * 1024)).await;
-                    drop(place);
-                });
+                session::spawn(&streams, place, socket, BytesMut::with_capacity(16 * 1024));
             }
             Err(_) => {
                 tracing::warn!(%peer, max, "refused: as many readers as are allowed are connected");

@@ -21,7 +21,7 @@ use socket2::SockRef;
 pub(crate) use succession::Movable;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::channel::{Channel, QUEUE_ITEMS, Reader};
@@ -50,14 +50,18 @@ pub(crate) fn prepare(socket: &TcpStream) {
     let _ = SockRef::from(socket).set_send_buffer_size(SEND_BUFFER);
 }
 
-/// Serves one connection until it ends.
-pub(crate) async fn serve(streams: Arc<Streams>, socket: TcpStream, read_already: BytesMut) {
+/// Serves one connection in a task of its own, which keeps `place` until it ends.
+pub(crate) fn spawn(streams: &Arc<Streams>, place: OwnedSemaphorePermit, socket: TcpStream, read_already: BytesMut) {
     prepare(&socket);
     let ends = socket.local_addr().ok().zip(socket.peer_addr().ok());
-    let latest = streams.latest().zip(ends).map(|(latest, (own, peer))| (latest, Unread::new(own, peer)));
+    let latest = streams.settings.latest.zip(ends).map(|(latest, (own, peer))| (latest, Unread::new(own, peer)));
     let (read, write) = socket.into_split();
     let peer = ends.map(|(_, peer)| peer);
-    Opened::new(streams, None).serve(MessageReader::after(read_already, read), write, peer, latest, None).await;
+    let opened = Opened::new(Arc::clone(streams), None);
+    streams.tasks.spawn(async move {
+        opened.serve(MessageReader::after(read_already, read), write, peer, latest, None).await;
+        drop(place);
+    });
 }
 
 /// A session, and what waits for its reader.
@@ -88,7 +92,7 @@ impl Opened {
         movable: Option<Movable>,
     ) {
         let Self { mut session, outgoing, before } = self;
-        let (ending, counters) = (session.streams.ending(), Arc::clone(&session.reader.counters));
+        let (ending, counters) = (session.streams.shutdown.clone(), Arc::clone(&session.reader.counters));
         let shared = (Arc::clone(&counters), Arc::clone(&session.reader.idle));
         let mut writer = tokio::spawn(writer::write_all(write, outgoing, shared, latest, before));
         let (why, at_once) = tokio::select! {

@@ -6,17 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_ai_client::Metrics;
 use mtxfleet_connection::{Call, Errand, Socket, Successor, file};
 use mtxfleet_wire::StreamName;
 use tokio::net::TcpStream;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::message::MessageReader;
-use crate::metrics;
 use crate::session::{self, Movable, Opened};
-use crate::streams::{self, JoinError, Lease, StreamStatus, Streams, Totals, Upstream};
+use crate::streams::{JoinError, Lease, StreamStatus, Streams, StreamsSettings, Totals, Upstream};
 use crate::unread::Unread;
 
 pub struct SharedConfig {
@@ -39,8 +35,6 @@ impl std::fmt::Debug for SharedConfig {
 #[derive(Debug)]
 pub struct Shared {
     streams: Arc<Streams>,
-    upstreams: Metrics,
-    shutdown: CancellationToken,
     successor: Successor,
 }
 
@@ -70,17 +64,9 @@ pub struct Viewer {
 impl Shared {
     #[must_use]
     pub fn new(config: SharedConfig) -> Self {
-        let (shutdown, upstreams) = (CancellationToken::new(), Metrics::default());
-        let settings = streams::StreamsSettings {
-            upstream: config.upstream,
-            linger: config.linger,
-            max_streams: config.max_streams,
-            latest: None,
-            metrics: Some(upstreams.clone()),
-            waits: true,
-        };
-        let streams = Streams::new(settings, shutdown.clone(), TaskTracker::new());
-        Self { streams, upstreams, shutdown, successor: config.successor }
+        let SharedConfig { upstream, linger, max_streams, successor } = config;
+        let settings = StreamsSettings { upstream, linger, max_streams, latest: None, waits: true };
+        Self { streams: Streams::new(settings), successor }
     }
 
     /// To be called for a connection as soon as it is there.
@@ -137,12 +123,12 @@ impl Shared {
     /// For Prometheus: the same figures as `mtxfleet relay` has.
     #[must_use]
     pub fn metrics(&self) -> String {
-        metrics::page(&self.totals(), &self.status(), &self.upstreams)
+        self.streams.metrics()
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.shutdown.cancel();
+        self.streams.shutdown.cancel();
     }
 }

@@ -9,11 +9,9 @@ use mtxfleet_ai_client::{Credentials, Entrance, Follow, Owner, StreamConfig};
 use mtxfleet_wire::{NodeId, StreamName};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::session;
-use crate::streams::{self, StreamStatus, Streams, Totals};
+use crate::streams::{StreamStatus, Streams, StreamsSettings, Totals};
 
 /// MediaMTX keeps a stream for a while after its last reader itself; this is for one that is started again.
 const LINGER: Duration = Duration::from_secs(5);
@@ -47,8 +45,6 @@ pub type Find = dyn Fn(&StreamName) -> Option<watch::Receiver<Option<Owner>>> + 
 pub struct Source {
     streams: Arc<Streams>,
     places: Arc<Semaphore>,
-    shutdown: CancellationToken,
-    tasks: TaskTracker,
 }
 
 /// Room for one connection.
@@ -59,7 +55,6 @@ impl Source {
     /// Nothing is opened before a connection comes. Needs a tokio runtime only then.
     #[must_use]
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
-        let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
         let places = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
         let SourceConfig { node, credentials, entrance, max_streams } = config;
         let upstream = move |stream: &StreamName| {
@@ -74,15 +69,9 @@ impl Source {
         };
         // A stream that lingers has no connection any more.
         let max_streams = max_streams.saturating_mul(2);
-        let settings = streams::StreamsSettings {
-            upstream: Box::new(upstream),
-            linger: LINGER,
-            max_streams,
-            latest: None,
-            metrics: None,
-            waits: false,
-        };
-        Self { streams: Streams::new(settings, shutdown.clone(), tasks.clone()), places, shutdown, tasks }
+        let upstream = Box::new(upstream);
+        let settings = StreamsSettings { upstream, linger: LINGER, max_streams, latest: None, waits: false };
+        Self { streams: Streams::new(settings), places }
     }
 
     /// `None` when as many connections as are allowed are served.
@@ -93,18 +82,13 @@ impl Source {
 
     /// Serves a connection of which `read` was read already, in a task of its own.
     pub fn adopt(&self, place: ReaderPermit, socket: TcpStream, read: &[u8]) {
-        let streams = Arc::clone(&self.streams);
-        let read = BytesMut::from(read);
-        self.tasks.spawn(async move {
-            session::serve(streams, socket, read).await;
-            drop(place.0);
-        });
+        session::spawn(&self.streams, place.0, socket, BytesMut::from(read));
     }
 
     /// Whether somebody is served, or waits for a stream to open.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
-        !self.tasks.is_empty()
+        !self.streams.tasks.is_empty()
     }
 
     /// Streams that are open, by name.
@@ -122,7 +106,7 @@ impl Source {
 
 impl Drop for Source {
     fn drop(&mut self) {
-        self.shutdown.cancel();
+        self.streams.shutdown.cancel();
     }
 }
 

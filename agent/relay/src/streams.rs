@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::channel::{self, Channel, Following};
+use crate::metrics;
 
 /// A frame that came longer ago was held back, as those that follow a recording are: more come at once.
 const LATE: Duration = Duration::from_secs(1);
@@ -57,10 +58,13 @@ pub enum JoinError {
 
 #[derive(Debug)]
 pub(crate) struct Streams {
-    settings: StreamsSettings,
+    pub settings: StreamsSettings,
     open: Mutex<Open>,
-    shutdown: CancellationToken,
-    tasks: TaskTracker,
+    /// Follows what is opened.
+    upstreams: Metrics,
+    /// Cancelled when the relay ends.
+    pub shutdown: CancellationToken,
+    pub tasks: TaskTracker,
 }
 
 pub type Upstream = dyn Fn(&StreamName) -> Option<StreamConfig> + Send + Sync;
@@ -73,8 +77,6 @@ pub(crate) struct StreamsSettings {
     pub max_streams: usize,
     /// A reader that is further behind has frames left out.
     pub latest: Option<Duration>,
-    /// Follows what is opened.
-    pub metrics: Option<Metrics>,
     /// Readers are told that the stream is alive while nobody delivers it, too, so that they wait for it.
     pub waits: bool,
 }
@@ -152,8 +154,9 @@ impl Drop for LeaseCount {
 }
 
 impl Streams {
-    pub(crate) fn new(settings: StreamsSettings, shutdown: CancellationToken, tasks: TaskTracker) -> Arc<Self> {
-        Arc::new(Self { settings, open: Mutex::default(), shutdown, tasks })
+    pub(crate) fn new(settings: StreamsSettings) -> Arc<Self> {
+        let (open, upstreams, shutdown, tasks) = Default::default();
+        Arc::new(Self { settings, open, upstreams, shutdown, tasks })
     }
 
     /// A stream's channel, as soon as its upstream delivers. May be dropped while it waits.
@@ -178,13 +181,9 @@ impl Streams {
         all
     }
 
-    pub(crate) const fn latest(&self) -> Option<Duration> {
-        self.settings.latest
-    }
-
-    /// Cancelled when the relay ends.
-    pub(crate) fn ending(&self) -> CancellationToken {
-        self.shutdown.clone()
+    /// For Prometheus.
+    pub(crate) fn metrics(&self) -> String {
+        metrics::page(&self.totals(), &self.status(), &self.upstreams)
     }
 
     pub(crate) fn totals(&self) -> Totals {
@@ -247,9 +246,7 @@ impl Streams {
                 return;
             }
         };
-        if let Some(metrics) = &self.settings.metrics {
-            metrics.add(&upstream);
-        }
+        self.upstreams.add(&upstream);
         let channel = Arc::new(Channel::new(name.as_str(), upstream.tracks().to_vec()));
         let tracks: Vec<String> = upstream.tracks().iter().map(ToString::to_string).collect();
         tracing::info!(stream = %name, ?tracks, "open");
@@ -415,10 +412,9 @@ mod tests {
             linger: Duration::ZERO,
             max_streams: 1,
             latest: None,
-            metrics: None,
             waits: false,
         };
-        let streams = Streams::new(settings, CancellationToken::new(), TaskTracker::new());
+        let streams = Streams::new(settings);
         let (name, channel) = (StreamName::new("cam1").expect("valid"), Arc::new(Channel::new("cam1", vec![video()])));
         let _seats = [Seat::join(&channel, 64), Seat::join(&channel, 64)];
         (0..3).for_each(|number| channel.push_test_unit(0, true, number, 100));

@@ -6,8 +6,6 @@ use std::time::Duration;
 use mtxfleet_ai_client::StreamConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::channel::tests::{audio, video};
@@ -46,16 +44,14 @@ async fn before(upstream: String) -> Fixture {
         linger: Duration::from_millis(10),
         latest: None,
         max_streams: 2,
-        metrics: None,
         waits: false,
     };
-    let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());
-    let streams = Streams::new(settings, shutdown, tasks.clone());
+    let streams = Streams::new(settings);
     let channel = Arc::new(Channel::new("cam1", vec![video(), audio()]));
     streams.adopt(&cam1(), Arc::clone(&channel));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
-    let accepting = tokio::spawn(relay::accept(listener, Arc::clone(&streams), 4, tasks));
+    let accepting = tokio::spawn(relay::accept(listener, Arc::clone(&streams), 4));
     Fixture { address, streams, channel, accepting }
 }
 
