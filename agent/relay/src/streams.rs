@@ -336,7 +336,7 @@ impl Streams {
 }
 
 /// Frames from the upstream to the channel, until the upstream ends.
-async fn forward(name: &StreamName, upstream: &mut Stream, channel: &Channel) -> String {
+pub(crate) async fn forward(name: &StreamName, upstream: &mut Stream, channel: &Channel) -> String {
     loop {
         match upstream.next().await {
             Some(Ok(Item::Frame(frame))) => {

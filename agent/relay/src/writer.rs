@@ -54,8 +54,8 @@ struct Writer {
     batch: Batch,
 }
 
-/// Where a [`Writer`] lies while nothing waits for it. Who has a frame then writes it himself: queue and task would cost half as
-/// much again as the kernel takes for it.
+/// Where a [`Writer`] lies while nothing waits for it. Who has a frame then writes it himself, which spares it the queue and the
+/// waking of a task.
 #[derive(Default)]
 pub(crate) struct Idle(Mutex<Option<Writer>>);
 
@@ -233,4 +233,4 @@ pub(crate) fn interleaved(channel: u8, packet: &[u8]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

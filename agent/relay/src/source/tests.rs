@@ -2,7 +2,9 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Mutex;
+use std::task::{Context, Waker};
 
+use mtxfleet_ai_client::Stream;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::broadcast;
@@ -10,6 +12,8 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::message::{Headers as _, Incoming, MessageReader};
+use crate::streams::forward;
+use crate::writer::tests::played;
 
 const SOON: Duration = Duration::from_secs(20);
 const EVERY: Duration = Duration::from_millis(20);
@@ -318,6 +322,28 @@ async fn an_owner_that_dies_is_replaced_by_the_next_and_the_reader_stays() {
     for pair in numbers(&came).windows(2) {
         assert!((1..500).contains(&(pair[1].0.wrapping_sub(pair[0].0) / TICKS)), "{pair:?}");
     }
+    camera.abort();
+}
+
+#[tokio::test]
+async fn frames_that_are_there_together_are_queued_for_one_write_and_not_written_one_by_one() {
+    let (frames, camera) = camera();
+    let server = Server::start(&frames, 1_000).await;
+    let owner = watch::Sender::new(Some(server.owner("i1")));
+    let follow = Follow { owner: owner.subscribe(), node: NodeId::new("d1").expect("valid") };
+    let mut upstream = Stream::open(StreamConfig::following("cam1", follow, None)).await.expect("it opens");
+    let (channel, _from) = played(1 << 20).await;
+    let mut status = upstream.watch();
+    // A keyframe is among them, and some behind it.
+    let enough = status.wait_for(|status| status.counters.frames >= u64::from(GOP) + 3);
+    drop(tokio::time::timeout(SOON, enough).await.expect("in time").expect("it runs"));
+    // No other task runs meanwhile.
+    let name = StreamName::new("cam1").expect("valid");
+    let forwarded =
+        std::pin::pin!(forward(&name, &mut upstream, &channel)).poll(&mut Context::from_waker(Waker::noop()));
+    assert!(forwarded.is_pending());
+    assert!(channel.queued()[0] > 0);
+    assert!(!upstream.has_more(), "the last one does not wait for another");
     camera.abort();
 }
 

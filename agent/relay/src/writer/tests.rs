@@ -34,7 +34,7 @@ async fn packets_stand_behind_the_readers_channel_and_the_report_before_them() {
 }
 
 /// A channel, and the other end of a reader's connection, which holds so many bytes; his writer waits.
-async fn played(room: usize) -> (Channel, DuplexStream) {
+pub(crate) async fn played(room: usize) -> (Channel, DuplexStream) {
     let (channel, (to, mut from)) = (Channel::new("cam1", vec![video()]), tokio::io::duplex(room));
     tokio::spawn(Seat::join(&channel, 64).write_to(to));
     from.read_exact(&mut [0; 4]).await.expect("the answer");
