@@ -12,7 +12,7 @@ use mtxfleet_wire::StitchCounters;
 use crate::budget::Share;
 use crate::clock::wall_now;
 use crate::frame::{self, Frame, Item, Track};
-use crate::ledger::{Entry, Ledger};
+use crate::ledger::{Ledger, LedgerEntry};
 use crate::leg::LegItem;
 use crate::pace::Pace;
 use crate::playback;
@@ -26,7 +26,7 @@ const CLOCKS_APART: Duration = Duration::from_millis(500);
 /// A camera that was away for longer was off: there were no frames to miss. Time in which no server was there to say so does not count.
 const LONGEST_CRASH: Duration = Duration::from_secs(30);
 
-/// Frames that may wait for a recording, and no more bytes than `budget` allows. Beyond, they are let go where it has them, and else
+/// Frames that may wait for a recording, and no more bytes than `budget` allows. Beyond, they are skipped where it has them, and else
 /// go on without it.
 const MOST_HELD: usize = 4096;
 
@@ -344,8 +344,8 @@ impl Assembly {
         if !self.is_spliced || !is_too_much && self.splice.held() <= MOST_HELD {
             return;
         }
-        if self.splice.let_go() {
-            tracing::debug!("too many live frames wait for the recording, which has them, too: they are let go");
+        if self.splice.skip_live() {
+            tracing::debug!("too many live frames wait for the recording, which has them, too: they are skipped");
         } else {
             tracing::warn!("too many live frames wait for the recording; they go on without it");
             self.splice.abandon();
@@ -393,7 +393,7 @@ impl Assembly {
         }
     }
 
-    fn note(&self, known: HandedOver) -> Option<Entry> {
+    fn note(&self, known: HandedOver) -> Option<LedgerEntry> {
         self.ledger.as_ref().map(|ledger| ledger.note(known))
     }
 

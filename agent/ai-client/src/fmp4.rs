@@ -250,7 +250,7 @@ impl Parser {
             (ticks + 1).div_euclid(2) as i64
         });
         // A run of 20 bytes can claim any number of empty samples.
-        let mut room = before + data.len();
+        let mut samples_left = before + data.len();
         for traf in moof.traf.iter().filter(|traf| traf.tfhd.track_id == video.id) {
             let base = traf.tfdt.as_ref().map_or(0, |tfdt| tfdt.base_media_decode_time);
             let base = i64::try_from(base).map_err(|_| Fmp4Error::Outside)?;
@@ -261,7 +261,7 @@ impl Parser {
                     let offset = usize::try_from(offset).ok();
                     at = offset.and_then(|offset| offset.checked_sub(before)).ok_or(Fmp4Error::Outside)?;
                 }
-                room = room.checked_sub(run.samples.len()).ok_or(Fmp4Error::Outside)?;
+                samples_left = samples_left.checked_sub(run.samples.len()).ok_or(Fmp4Error::Outside)?;
                 for entry in run.samples.iter() {
                     let size = entry.size.or(traf.tfhd.default_sample_size).unwrap_or(0) as usize;
                     let duration = entry.duration.or(traf.tfhd.default_sample_duration).unwrap_or(0);

@@ -8,7 +8,7 @@ use mtxfleet_stitch::RtpPacket;
 
 pub use mtxfleet_stitch::{Codec, DiscontinuityKind};
 
-use crate::ledger::Entry;
+use crate::ledger::LedgerEntry;
 use crate::wall::Later;
 
 /// One track of the stream, in the order of the SDP.
@@ -77,7 +77,7 @@ pub struct Frame {
     /// there were among them.
     pub skipped: u64,
     /// Its entry among those for checkpoints.
-    pub(crate) entry: Option<Entry>,
+    pub(crate) entry: Option<LedgerEntry>,
     /// Filled where [`crate::StreamConfig::rtp_packets`] asks for it.
     pub(crate) packets: Option<Arc<Vec<RtpPacket>>>,
     /// Where [`Frame::wall`] can be known later.

@@ -18,7 +18,7 @@ pub(crate) type Given = Result<Item, Error>;
 #[derive(Debug)]
 pub(crate) enum Items {
     Every(mpsc::Receiver<Given>),
-    Newest(Shelf),
+    Newest(NewestItems),
 }
 
 impl Items {
@@ -26,7 +26,7 @@ impl Items {
     pub(crate) fn poll_next(&mut self, context: &mut Context<'_>, decodes: bool) -> Poll<Option<Given>> {
         match self {
             Self::Every(items) => items.poll_recv(context),
-            Self::Newest(shelf) => lock(&shelf.state).poll_next(context, decodes),
+            Self::Newest(newest) => lock(&newest.state).poll_next(context, decodes),
         }
     }
 
@@ -34,7 +34,7 @@ impl Items {
     pub(crate) fn close(&mut self) {
         match self {
             Self::Every(items) => items.close(),
-            Self::Newest(shelf) => shelf.filling.abort(),
+            Self::Newest(newest) => newest.filling.abort(),
         }
     }
 }
@@ -42,14 +42,14 @@ impl Items {
 /// Takes from the session at once, and holds no more than can still be wanted. A channel does not do: what waits in one cannot
 /// be left out any more.
 #[derive(Debug)]
-pub(crate) struct Shelf {
-    state: Arc<Mutex<State>>,
+pub(crate) struct NewestItems {
+    state: Arc<Mutex<Buffered>>,
     /// The session ends when this does, which has its receiver.
     filling: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
-struct State {
+struct Buffered {
     newest: Newest<(Option<Discontinuity>, Frame)>,
     /// Left out when a frame was taken, and not told yet.
     left_out: usize,
@@ -64,14 +64,14 @@ struct State {
     waits: Option<Waker>,
 }
 
-impl Shelf {
+impl NewestItems {
     pub(crate) fn start(
         latest: Duration,
         tracks: &[Track],
         items: mpsc::Receiver<Given>,
         lag: watch::Sender<Lag>,
     ) -> Self {
-        let state = Arc::new(Mutex::new(State {
+        let state = Arc::new(Mutex::new(Buffered {
             newest: Newest::new(latest),
             left_out: 0,
             video: tracks.iter().map(|track| track.media == "video").collect(),
@@ -86,7 +86,7 @@ impl Shelf {
     }
 }
 
-async fn fill(state: Arc<Mutex<State>>, mut items: mpsc::Receiver<Given>, lag: watch::Sender<Lag>) {
+async fn fill(state: Arc<Mutex<Buffered>>, mut items: mpsc::Receiver<Given>, lag: watch::Sender<Lag>) {
     while let Some(item) = items.recv().await {
         let skipped = lock(&state).put(item);
         if skipped > 0 {
@@ -98,7 +98,7 @@ async fn fill(state: Arc<Mutex<State>>, mut items: mpsc::Receiver<Given>, lag: w
     state.wake();
 }
 
-impl State {
+impl Buffered {
     /// How many frames are left out for it. A gap before one of them is told by [`Frame::skipped`] as well.
     fn put(&mut self, item: Given) -> u64 {
         let left_out = match item {

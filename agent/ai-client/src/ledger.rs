@@ -39,12 +39,12 @@ struct Frames {
 
 /// A frame's entry.
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
+pub(crate) struct LedgerEntry {
     ledger: Arc<Ledger>,
     number: u64,
 }
 
-impl Entry {
+impl LedgerEntry {
     /// This frame and all before it are finished with.
     pub(crate) fn done(&self) {
         if self.ledger.done.fetch_max(self.number, Ordering::Relaxed) < self.number {
@@ -63,7 +63,7 @@ impl Ledger {
     }
 
     /// The next frame handed over.
-    pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> Entry {
+    pub(crate) fn note(self: &Arc<Self>, known: HandedOver) -> LedgerEntry {
         let mut frames = lock(&self.frames);
         frames.known.push_back(known);
         frames.count += 1;
@@ -72,7 +72,7 @@ impl Ledger {
         while frames.known.len() > KEPT && (is_over(&frames) || frames.known.len() > MOST) {
             frames.known.pop_front();
         }
-        Entry { ledger: Arc::clone(self), number: frames.count }
+        LedgerEntry { ledger: Arc::clone(self), number: frames.count }
     }
 
     /// Number of the newest frame finished with.
@@ -103,7 +103,7 @@ mod tests {
     fn a_checkpoint_ends_at_the_newest_frame_finished_with_whatever_the_order() {
         let ledger = Arc::new(Ledger::default());
         ledger.begin_with([known(-1)]);
-        let entries: Vec<Entry> = (0..40).map(|n| ledger.note(known(n))).collect();
+        let entries: Vec<LedgerEntry> = (0..40).map(|n| ledger.note(known(n))).collect();
         assert_eq!((ledger.done(), ledger.up_to(1)), (1, vec![known(-1)]));
         entries[30].done();
         entries[3].done();
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn an_application_that_is_far_behind_has_checkpoints_and_one_that_keeps_up_little_memory() {
         let ledger = Arc::new(Ledger::default());
-        let entries: Vec<Entry> = (0..10_000).map(|n| ledger.note(known(n))).collect();
+        let entries: Vec<LedgerEntry> = (0..10_000).map(|n| ledger.note(known(n))).collect();
         entries[0].done();
         assert_eq!(ledger.up_to(1), [known(0)]);
         for n in 0..10_000 {

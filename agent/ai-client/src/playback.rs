@@ -170,7 +170,7 @@ impl Reader {
     /// Carries out what the log asks for until there is nothing more for now. What is said of that, and the pause after it.
     async fn read_to_the_end(&mut self, log: &mut Log) -> Result<(Event, Duration), Unwanted> {
         let busy = || Event::Busy("agents hand out as many recordings as they may".to_owned());
-        let (mut trouble, mut has_answered, mut held_up) = (None, false, None);
+        let (mut last_error, mut has_answered, mut held_up) = (None, false, None);
         loop {
             let ask = log.next(self.began.elapsed());
             let (agent, done) = match &ask {
@@ -196,19 +196,19 @@ impl Reader {
                 self.broke_off = done.as_ref().err().map(|error| with_causes(error));
             }
             match done {
-                Ok(()) if matches!(ask, Ask::Read(..)) => trouble = None,
+                Ok(()) if matches!(ask, Ask::Read(..)) => last_error = None,
                 Ok(()) => {}
                 Err(error) => {
                     let busy_for = if let ReadError::Busy(_, pause) = &error { Some(*pause) } else { None };
                     held_up = busy_for.or(held_up);
-                    let trouble_is = match &error {
+                    let failure = match &error {
                         ReadError::Busy(..) => ReadFailure::Busy,
                         ReadError::Slow(_) => ReadFailure::Slow,
                         error if error.is_nothing() => ReadFailure::Gone,
                         error if error.is_of_recording() => ReadFailure::Recording,
                         _ => ReadFailure::Way,
                     };
-                    if log.failed(&ask, trouble_is) {
+                    if log.failed(&ask, failure) {
                         return Ok((busy(), held_up.unwrap_or(RETRY)));
                     }
                     // Another agent may have room.
@@ -218,14 +218,14 @@ impl Reader {
                     if error.is_refusal() {
                         self.refused.insert(agent);
                     }
-                    trouble = Some(error);
+                    last_error = Some(error);
                 }
             }
         }
         let settings = &self.agents.settings;
         let failed = |why| if log.knows_none() { Event::Unknown(why) } else { Event::Failed(why) };
         let nothing = || Event::Nothing(format!("nothing of {} is recorded", settings.stream));
-        Ok(match trouble {
+        Ok(match last_error {
             Some(error) if self.refused.len() >= settings.agents.len() => (Event::Nothing(with_causes(&error)), RETRY),
             Some(_) if let Some(pause) = held_up => (busy(), pause),
             _ if self.wanted.in_vain && has_answered && log.knows_none() => (nothing(), RETRY),

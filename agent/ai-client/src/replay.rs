@@ -54,7 +54,7 @@ pub(crate) struct Replay {
     frames: u64,
     now: Duration,
     /// What went wrong last, for the log.
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 impl Replay {
@@ -75,7 +75,7 @@ impl Replay {
             silence: Duration::ZERO,
             frames: 0,
             now: Duration::ZERO,
-            trouble: None,
+            last_error: None,
         }
     }
 
@@ -106,17 +106,17 @@ impl Replay {
             }
             Event::BrokeOff(why) | Event::Failed(why) | Event::Unknown(why) => {
                 assembly.splice.hold_live();
-                self.note_trouble(why);
+                self.note_error(why);
             }
             Event::Busy(why) => {
                 assembly.splice.promise();
                 if now.saturating_sub(*self.busy_since.get_or_insert(now)) < LONGEST_BUSY {
                     self.progress = now;
                 }
-                self.note_trouble(why);
+                self.note_error(why);
             }
             Event::Nothing(why) => {
-                self.note_trouble(why);
+                self.note_error(why);
                 if assembly.splice.waits_for_recording() {
                     self.give_up(assembly);
                 }
@@ -134,7 +134,7 @@ impl Replay {
             if self.reading.take().is_some() {
                 tracing::debug!(frames = assembly.splice.replayed - self.frames, "the recording is read no more");
             }
-            (self.began, self.busy_since, self.waited, self.trouble) = (None, None, false, None);
+            (self.began, self.busy_since, self.waited, self.last_error) = (None, None, false, None);
             return;
         }
         let Some(wanted) = assembly.wanted() else {
@@ -178,7 +178,7 @@ impl Replay {
         }
         self.race.look(now, passed, assembly.backlog(), self.frames, assembly.waiting() > 0);
         if waits && self.race.is_hopeless() {
-            self.note_trouble("it comes more slowly than the camera goes on".to_owned());
+            self.note_error("it comes more slowly than the camera goes on".to_owned());
             return self.give_up(assembly);
         }
         let patience = self.settings.given.recording_timeout.min(if in_vain { BRIEFLY } else { Duration::MAX });
@@ -218,15 +218,15 @@ impl Replay {
         }
     }
 
-    fn note_trouble(&mut self, why: String) {
-        if self.trouble.as_ref() != Some(&why) {
+    fn note_error(&mut self, why: String) {
+        if self.last_error.as_ref() != Some(&why) {
             tracing::warn!(why, "the recording cannot be read");
-            self.trouble = Some(why);
+            self.last_error = Some(why);
         }
     }
 
     fn give_up(&mut self, assembly: &mut Assembly) {
-        let why = self.trouble.as_deref().unwrap_or("no recording holds it");
+        let why = self.last_error.as_deref().unwrap_or("no recording holds it");
         tracing::warn!(why, "frames are lost: the recording did not give them");
         assembly.abandon();
         self.reading = None;

@@ -71,7 +71,7 @@ struct Filling<T> {
     /// The decoder knows nothing: frames from a keyframe on go out before the first one.
     fresh_decoder: bool,
     /// Live frames never follow directly: a worker starts again, its legs were behind the recording when they were lost, or some
-    /// were let go.
+    /// were skipped.
     restarted: bool,
     /// What was handed over from recordings has times by the clocks.
     by_clock: bool,
@@ -87,9 +87,9 @@ struct Filling<T> {
     /// That was just now, and they were more than the time before: the last ones are of now, whatever clocks say.
     is_of_now: bool,
     /// Live frames are dropped as they come.
-    lets_go: bool,
+    skips_live: bool,
     /// What the stitch said of those.
-    let_go: Undecided,
+    skipped: Undecided,
     take: Option<Take>,
     /// Recorded frames that may be among the held ones.
     ahead: VecDeque<Located<T>>,
@@ -187,7 +187,7 @@ impl<T> Splice<T> {
     }
 
     pub(crate) fn undecided(&self) -> Undecided {
-        let mut all = self.filling.as_ref().map(|filling| filling.let_go).unwrap_or_default();
+        let mut all = self.filling.as_ref().map(|filling| filling.skipped).unwrap_or_default();
         let first = self.filling.as_ref().and_then(|filling| filling.gap);
         let gaps = self.held.iter().filter_map(|held| if let Waiting::Gap(gap) = held { Some(*gap) } else { None });
         first.into_iter().chain(gaps).for_each(|gap| all.add(gap));
@@ -218,8 +218,8 @@ impl<T> Splice<T> {
         self.is_without_legs = true;
         match self.filling.take_if(|filling| filling.met) {
             // Live frames were on their way to where the recording has got. Now that goes on.
-            Some(Filling { gap, frames, let_go, .. }) => {
-                self.made_up_for(gap, let_go);
+            Some(Filling { gap, frames, skipped, .. }) => {
+                self.made_up_for(gap, skipped);
                 self.given_before += self.held.len() as u64;
                 self.held.clear();
                 self.begin_filling(|number| Filling { restarted: true, frames, ..Filling::new(number, None) });
@@ -249,7 +249,7 @@ impl<T> Splice<T> {
         match &mut self.filling {
             None if self.tail.is_empty() => self.out.push_back(Out::Gap(gap)),
             None => self.begin_filling(|number| Filling::new(number, Some(gap))),
-            Some(filling) if filling.lets_go => filling.let_go.add(gap),
+            Some(filling) if filling.skips_live => filling.skipped.add(gap),
             Some(filling) if self.held.is_empty() && filling.gap.is_none() => filling.gap = Some(gap),
             Some(_) => self.held.push_back(Waiting::Gap(gap)),
         }
@@ -265,7 +265,7 @@ impl<T> Splice<T> {
         if self.filling.is_none() {
             return self.give_live(live);
         }
-        if self.lets_go() {
+        if self.skips_live() {
             self.given_before += 1;
             return;
         }
@@ -282,15 +282,15 @@ impl<T> Splice<T> {
 
     /// Drops the live frames that wait, and those that come until [`Splice::caught_up`]: the recording has them, too. False where
     /// none is known to.
-    pub(crate) fn let_go(&mut self) -> bool {
+    pub(crate) fn skip_live(&mut self) -> bool {
         let has_them = |filling: &&mut Filling<T>| filling.promised && !filling.met && !filling.abandoned;
         let Some(filling) = self.filling.as_mut().filter(has_them) else { return false };
-        (filling.lets_go, filling.restarted) = (true, true);
-        filling.gap.take().into_iter().for_each(|gap| filling.let_go.add(gap));
+        (filling.skips_live, filling.restarted) = (true, true);
+        filling.gap.take().into_iter().for_each(|gap| filling.skipped.add(gap));
         for held in self.held.drain(..) {
             match held {
                 Waiting::Unit(_) => self.given_before += 1,
-                Waiting::Gap(gap) => filling.let_go.add(gap),
+                Waiting::Gap(gap) => filling.skipped.add(gap),
             }
         }
         true
@@ -298,17 +298,17 @@ impl<T> Splice<T> {
 
     /// Live frames wait for the recording, or are dropped until it is near.
     pub(crate) fn waits_for_recording(&self) -> bool {
-        !self.held.is_empty() || self.lets_go()
+        !self.held.is_empty() || self.skips_live()
     }
 
-    fn lets_go(&self) -> bool {
-        self.filling.as_ref().is_some_and(|filling| filling.lets_go)
+    fn skips_live(&self) -> bool {
+        self.filling.as_ref().is_some_and(|filling| filling.skips_live)
     }
 
     /// Live frames wait for the recording again.
     pub(crate) fn hold_live(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.lets_go, filling.promised, filling.is_of_now) = (false, false, false);
+            (filling.skips_live, filling.promised, filling.is_of_now) = (false, false, false);
         }
     }
 
@@ -326,7 +326,7 @@ impl<T> Splice<T> {
     /// No recording will give what is missing: it is told, and live frames go on.
     pub(crate) fn abandon(&mut self) {
         if let Some(filling) = &mut self.filling {
-            (filling.abandoned, filling.lets_go) = (true, false);
+            (filling.abandoned, filling.skips_live) = (true, false);
             // Equal to live frames, and not proven to be the same.
             filling.ahead.clear();
             self.join();
@@ -374,8 +374,8 @@ impl<T> Filling<T> {
             promised: false,
             at_end: None,
             is_of_now: false,
-            lets_go: false,
-            let_go: Undecided::default(),
+            skips_live: false,
+            skipped: Undecided::default(),
             take: None,
             ahead: VecDeque::new(),
         }

@@ -86,7 +86,7 @@ pub(crate) struct Session {
     /// What the application has not taken yet.
     unread: lag::Waiting,
     /// It was said why the stream does not open at once.
-    complained: bool,
+    warned: bool,
     /// Servers that refused the login in a row, before any delivered.
     refusals: u32,
     /// Why the stream is over.
@@ -144,7 +144,7 @@ impl Session {
             outage: Outage::default(),
             longest_pause: settings.given.silence_timeout,
             unread: lag::Waiting::new(settings.stream.to_string(), lag),
-            complained: false,
+            warned: false,
             refusals: 0,
             fatal: None,
             settings,
@@ -207,7 +207,7 @@ impl Session {
         stop: &mut oneshot::Receiver<()>,
         timer: Pin<&mut Sleep>,
     ) -> Step {
-        let may_read = !self.legs.is_empty() && self.has_room();
+        let may_read = !self.legs.is_empty() && self.may_read();
         let may_replay = self.assembly.as_ref().is_some_and(|assembly| assembly.waiting() <= REPLAY_ITEMS);
         let mut waiting = self.assembly.as_mut().and_then(Assembly::take);
         let is_waiting = waiting.is_some();
@@ -223,10 +223,10 @@ impl Session {
                 Err(_) => Step::Tick,
             },
             () = timer => Step::Tick,
-            room = self.to_app.reserve(), if is_waiting => match (room, waiting.take()) {
-                (Ok(room), Some(item)) => {
+            permit = self.to_app.reserve(), if is_waiting => match (permit, waiting.take()) {
+                (Ok(permit), Some(item)) => {
                     self.unread.add(self.started.elapsed(), waiting_in(&self.to_app).saturating_sub(1));
-                    room.send(Ok(item));
+                    permit.send(Ok(item));
                     Step::Sent
                 }
                 _ => Step::Stop,
@@ -242,7 +242,7 @@ impl Session {
 
     /// Reading pauses while the application is behind, except while a leg is being brought up: that goes on within these
     /// bounds, so that a node can drain, and a lost leg be replaced, whatever the application is busy with.
-    fn has_room(&self) -> bool {
+    fn may_read(&self) -> bool {
         let Some(assembly) = &self.assembly else { return true };
         let is_brought_up = assembly.splice.is_filling() || self.leg_changes.state() != State::Live;
         let items = assembly.waiting();
@@ -279,12 +279,12 @@ impl Session {
             spread.rest(self.leg_changes.are_apart());
         }
         while let Some(assembly) = &mut self.assembly
-            && let Ok(room) = self.to_app.try_reserve()
+            && let Ok(permit) = self.to_app.try_reserve()
             && let Some(item) = assembly.take()
         {
-            // The room that is reserved counts as well.
+            // The place that is reserved counts as well.
             self.unread.add(now, waiting_in(&self.to_app).saturating_sub(1));
-            room.send(Ok(item));
+            permit.send(Ok(item));
         }
         // What waits now, the application keeps waiting.
         if let Some(assembly) = &mut self.assembly {

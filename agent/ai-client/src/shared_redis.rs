@@ -18,21 +18,21 @@ const ANSWER: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Those that streams have, by what leads there.
-static ALL: Mutex<Vec<(u64, Weak<Shared>)>> = Mutex::new(Vec::new());
+static ALL: Mutex<Vec<(u64, Weak<Server>)>> = Mutex::new(Vec::new());
 
 #[derive(Debug, Clone)]
-pub(crate) struct SharedRedis(Arc<Shared>);
+pub(crate) struct SharedRedis(Arc<Server>);
 
 #[derive(Debug)]
-struct Shared {
+struct Server {
     redis: Redis,
     /// Any of the fleet's.
     key: String,
-    state: tokio::sync::Mutex<State>,
+    state: tokio::sync::Mutex<Link>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Link {
     lent: Option<Lent>,
     /// When the last attempt failed, and why.
     failed: Option<(Instant, String)>,
@@ -52,7 +52,7 @@ impl SharedRedis {
         all.retain(|(_, known)| known.strong_count() > 0);
         let known = all.iter().find(|(by, _)| *by == led_by).and_then(|(_, known)| known.upgrade());
         Self(known.unwrap_or_else(|| {
-            let new = Arc::new(Shared { redis, key, state: tokio::sync::Mutex::default() });
+            let new = Arc::new(Server { redis, key, state: tokio::sync::Mutex::default() });
             all.push((led_by, Arc::downgrade(&new)));
             new
         }))

@@ -12,9 +12,9 @@ use tracing::Instrument as _;
 use crate::checkpoint::{CheckpointError, Start, Store};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::{Item, Track};
-use crate::items::{Items, Shelf};
+use crate::items::{Items, NewestItems};
 use crate::lag::Lag;
-use crate::ledger::Entry;
+use crate::ledger::LedgerEntry;
 use crate::leg_change::State;
 use crate::session::{Outlets, Session};
 use crate::uplink::Figures;
@@ -116,7 +116,7 @@ struct Writing {
     /// Only the application itself says what is finished with.
     explicit: bool,
     /// The frame given last.
-    given: Option<Entry>,
+    given: Option<LedgerEntry>,
     /// When it is dropped, the last checkpoint is written.
     stop: watch::Sender<()>,
     task: JoinHandle<()>,
@@ -181,7 +181,7 @@ impl Stream {
             Writing { explicit, given: None, stop, task: spawn(store.run(track, stopped)) }
         });
         let items = match settings.given.latest {
-            Some(latest) => Items::Newest(Shelf::start(latest, &tracks, items, to_lag)),
+            Some(latest) => Items::Newest(NewestItems::start(latest, &tracks, items, to_lag)),
             None => Items::Every(items),
         };
         Ok(Self { items, tracks, status, lag, stop: Some(stop), session, uplink, start, checkpoints, names })

@@ -76,7 +76,7 @@ pub(crate) enum Following {
 
 /// The first packet that a reader gets of a track.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Start {
+pub(crate) struct FirstPacket {
     pub sequence: u16,
     pub timestamp: u32,
 }
@@ -99,7 +99,7 @@ struct Inner {
     parameter_sets: Vec<Bytes>,
     numberings: Vec<Numbering>,
     kept: Kept,
-    readers: Vec<Joined>,
+    readers: Vec<Subscriber>,
     /// [`Counters::counts`] of all readers that have left.
     past: (u64, u64),
     next_id: u64,
@@ -113,10 +113,10 @@ struct Kept {
 }
 
 #[derive(Debug)]
-struct Joined {
+struct Subscriber {
     id: u64,
     to: Reader,
-    tracks: Vec<Taken>,
+    tracks: Vec<SubscribedTrack>,
     /// It has lost frames, which are counted, and has not caught up since.
     behind: bool,
     /// It was given nothing since this was last looked at.
@@ -127,7 +127,7 @@ struct Joined {
 
 /// One track of one reader.
 #[derive(Debug)]
-struct Taken {
+struct SubscribedTrack {
     video: bool,
     wait: Wait,
     report_due: Instant,
@@ -174,12 +174,13 @@ impl Channel {
 
     /// Lets a reader have packets: first `answer` (which is told where each track starts, as far as that is known), then
     /// everything since the last keyframe, then what comes. `None` when the reader's queue is closed or full.
-    pub(crate) fn join(&self, reader: Reader, answer: impl FnOnce(&[Option<Start>]) -> Vec<u8>) -> Option<u64> {
+    pub(crate) fn join(&self, reader: Reader, answer: impl FnOnce(&[Option<FirstPacket>]) -> Vec<u8>) -> Option<u64> {
         let now = Instant::now();
         let inner = &mut *self.lock();
         let id = inner.next_id;
-        let taken = |video| Taken { video, wait: if video { Wait::Begin } else { Wait::No }, report_due: now };
-        let mut joined = Joined {
+        let taken =
+            |video| SubscribedTrack { video, wait: if video { Wait::Begin } else { Wait::No }, report_due: now };
+        let mut joined = Subscriber {
             id,
             tracks: self.tracks.iter().map(is_video).map(taken).collect(),
             to: reader,
@@ -190,7 +191,7 @@ impl Channel {
         let start = |track: usize| {
             let mut kept = inner.kept.units.iter().filter(|unit| unit.track == track);
             let first = kept.find(|unit| unit.keyframe || joined.tracks[track].wait == Wait::No)?;
-            Some(Start { sequence: first.sequence, timestamp: first.timestamp })
+            Some(FirstPacket { sequence: first.sequence, timestamp: first.timestamp })
         };
         let starts: Vec<_> = (0..self.tracks.len()).map(start).collect();
         joined.to.queue.try_send(Outgoing::Message(answer(&starts))).ok()?;
@@ -239,14 +240,14 @@ impl Channel {
 
     /// Keeps readers that got nothing for a while: keyframes may be far apart, and a camera away. To be called every [`LOOK_EVERY`].
     /// `is_alive`: all of them are told so.
-    pub(crate) fn reassure(&self, is_alive: bool) {
+    pub(crate) fn keep_alive(&self, is_alive: bool) {
         let inner = &mut *self.lock();
         for reader in &mut inner.readers {
             if !std::mem::replace(&mut reader.got_nothing, true) {
                 continue;
             }
             if is_alive {
-                reader.reassure(&inner.numberings);
+                reader.keep_alive(&inner.numberings);
             }
             if let Some(track) = self.main.filter(|_| reader.to.wants_fillers)
                 && let Some(Some((rtp, _))) = reader.to.channels.get(track)
@@ -317,13 +318,13 @@ impl Kept {
     }
 }
 
-impl Joined {
+impl Subscriber {
     fn added_to(&self, sum: (u64, u64)) -> (u64, u64) {
         let (packets, discarded) = self.to.counters.counts();
         (sum.0 + packets, sum.1 + discarded)
     }
 
-    fn reassure(&self, numberings: &[Numbering]) {
+    fn keep_alive(&self, numberings: &[Numbering]) {
         let set_up = self.to.channels.iter().zip(numberings).find_map(|(channels, of)| Some(((*channels)?.1, of)));
         let Some((rtcp, numbering)) = set_up else { return };
         // Where there is no room it has enough to read.

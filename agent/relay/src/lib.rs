@@ -20,7 +20,7 @@
 //! the stream, and the connections come from the agent's resolver. For a load balancer it is [`Shared`], which lets in whom it wants.
 //!
 //! The module tree in reading order: `relay`, `source` and `shared` are the outside; `streams` opens and closes upstreams; `channel` hands frames
-//! to readers, numbered by `packet`; `session` is one connection, with `message`, `sdp`, `writer` (whose connection the channel writes to while nothing waits), and `line`, which is what waits for it (`unread` is what it has and did not read);
+//! to readers, numbered by `packet`; `session` is one connection, with `message`, `sdp`, `writer` (whose connection the channel writes to while nothing waits), and `backlog`, which is what waits for it (`unread` is what it has and did not read);
 //! `session/succession` hands a reader to the process that has taken over, which goes on with his numbers (`shift`); `metrics` is the page
 //! of figures.
 
@@ -46,7 +46,7 @@ mod sdp;
 
 mod writer;
 
-mod line;
+mod backlog;
 
 mod unread;
 

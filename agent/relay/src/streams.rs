@@ -291,7 +291,7 @@ impl Streams {
                 }
                 _ = look.tick() => {
                     let delivers = matches!(upstream.borrow().state, State::Live | State::Moving);
-                    channel.reassure(self.settings.waits || delivers);
+                    channel.keep_alive(self.settings.waits || delivers);
                 }
                 () = self.shutdown.cancelled() => return "the relay is ending",
             }
@@ -381,7 +381,7 @@ mod tests {
 
     /// A recording is read far faster than its camera sent.
     #[tokio::test(start_paused = true)]
-    async fn frames_that_come_all_at_once_wait_for_who_takes_them_and_no_longer_than_a_while_for_who_does_not() {
+    async fn frames_that_come_in_a_burst_wait_for_who_takes_them_and_no_longer_than_a_while_for_who_does_not() {
         const FRAMES: u32 = 500;
         let channel = Channel::new("cam1", vec![video()]);
         let (mut reads, stalled) = (Seat::join(&channel, 64), Seat::join(&channel, 64));

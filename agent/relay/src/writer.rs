@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::backlog::Backlog;
 use crate::channel::Counters;
-use crate::line::Line;
 use crate::packet::{PREFIX, Unit, places, usual_channel};
 use crate::shift::Written;
 use crate::unread::Unread;
@@ -86,10 +86,10 @@ impl Idle {
         true
     }
 
-    /// The writer lies here until `line` has something for it.
+    /// The writer lies here until `backlog` has something for it.
     #[expect(clippy::expect_used, reason = "nobody else takes it")]
-    async fn wait(&self, writer: Writer, line: &mut Line) -> (Writer, Option<Outgoing>) {
-        let (mut writer, mut next) = (Some(writer), pin!(line.next()));
+    async fn wait(&self, writer: Writer, backlog: &mut Backlog) -> (Writer, Option<Outgoing>) {
+        let (mut writer, mut next) = (Some(writer), pin!(backlog.next()));
         poll_fn(|context| {
             // Taken from the queue under this lock, so that no frame passes it.
             let mut idle = self.lock();
@@ -114,13 +114,13 @@ pub(crate) async fn write_all(
     Before { written, next }: Before,
 ) -> io::Result<()> {
     let (latest, mut unread) = latest.unzip();
-    let mut line = Line::new(queue, Arc::clone(&counters), latest).after(next);
+    let mut backlog = Backlog::new(queue, Arc::clone(&counters), latest).after(next);
     let mut writer = Writer { to: Box::new(to), batch: Batch { written, ..Batch::default() } };
     loop {
         let first;
         (writer, first) = match unread {
-            None => idle.wait(writer, &mut line).await,
-            Some(_) => (writer, line.next().await),
+            None => idle.wait(writer, &mut backlog).await,
+            Some(_) => (writer, backlog.next().await),
         };
         let Writer { to, batch } = &mut writer;
         let Some(first) = first else { return to.shutdown().await };
@@ -129,7 +129,7 @@ pub(crate) async fn write_all(
         while unread.is_none()
             && batch.bytes.len() < BATCH_BYTES
             && batch.pause.is_none()
-            && let Some(next) = line.try_next()
+            && let Some(next) = backlog.try_next()
         {
             batch.append(next);
         }

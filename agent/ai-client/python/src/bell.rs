@@ -23,18 +23,18 @@ type Wait = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 /// For one wait at a time; then it can be used again. Dropped, it waits no longer.
 #[pyclass(frozen, module = "mtxfleet")]
 pub(crate) struct Bell {
-    ear: UnixStream,
-    clapper: Arc<Clapper>,
+    read_end: UnixStream,
+    waker: Arc<SocketWaker>,
     waiting: Mutex<Option<Wait>>,
 }
 
 /// Rings once, until it is heard.
-struct Clapper {
-    mouth: UnixStream,
+struct SocketWaker {
+    write_end: UnixStream,
     has_rung: AtomicBool,
 }
 
-impl Wake for Clapper {
+impl Wake for SocketWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -42,7 +42,7 @@ impl Wake for Clapper {
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.has_rung.swap(true, Ordering::AcqRel) {
             // Fails only where nobody listens any more.
-            let _ = (&self.mouth).write(&[1]);
+            let _ = (&self.write_end).write(&[1]);
         }
     }
 }
@@ -51,26 +51,26 @@ impl Wake for Clapper {
 impl Bell {
     #[new]
     fn new() -> PyResult<Self> {
-        let (ear, mouth) = UnixStream::pair()?;
-        ear.set_nonblocking(true)?;
-        mouth.set_nonblocking(true)?;
-        let clapper = Arc::new(Clapper { mouth, has_rung: AtomicBool::new(false) });
-        Ok(Self { ear, clapper, waiting: Mutex::default() })
+        let (read_end, write_end) = UnixStream::pair()?;
+        read_end.set_nonblocking(true)?;
+        write_end.set_nonblocking(true)?;
+        let waker = Arc::new(SocketWaker { write_end, has_rung: AtomicBool::new(false) });
+        Ok(Self { read_end, waker, waiting: Mutex::default() })
     }
 
     /// What the event loop watches for reading.
     fn fileno(&self) -> RawFd {
-        self.ear.as_raw_fd()
+        self.read_end.as_raw_fd()
     }
 
     /// Whether the wait is over; to be asked when the loop says that the socket is readable. Raises what ended it.
     fn answer(&self) -> PyResult<bool> {
-        match (&self.ear).read(&mut [0]) {
+        match (&self.read_end).read(&mut [0]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             read => drop(read?),
         }
         // Before it is looked at: what comes from here on rings again.
-        self.clapper.has_rung.store(false, Ordering::Release);
+        self.waker.has_rung.store(false, Ordering::Release);
         self.look()
     }
 }
@@ -87,7 +87,7 @@ impl Bell {
         let Some(wait) = waiting.as_mut() else { return Ok(true) };
         // It may start tasks and timers.
         let _entered = runtime()?.enter();
-        match wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.clapper)))) {
+        match wait.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&self.waker)))) {
             Poll::Pending => Ok(false),
             Poll::Ready(said) => {
                 *waiting = None;

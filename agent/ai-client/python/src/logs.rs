@@ -21,13 +21,13 @@ const INFO: u8 = 20;
 const WARNING: u8 = 30;
 const ERROR: u8 = 40;
 
-struct Line {
+struct LogRecord {
     level: u8,
     text: String,
 }
 
 /// `None` is the end.
-type Lines = SyncSender<Option<Line>>;
+type Lines = SyncSender<Option<LogRecord>>;
 
 /// Everything of our own crates from INFO on.
 struct Forward(Lines);
@@ -60,8 +60,8 @@ fn stop(python: Python<'_>) {
     });
 }
 
-fn pass_on(lines: &Receiver<Option<Line>>) {
-    while let Ok(Some(Line { level, text })) = lines.recv() {
+fn pass_on(lines: &Receiver<Option<LogRecord>>) {
+    while let Ok(Some(LogRecord { level, text })) = lines.recv() {
         Python::attach(|python| {
             let logged = python.import("logging").and_then(|logging| {
                 let logger = logging.call_method1("getLogger", ("mtxfleet",))?;
@@ -102,7 +102,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Forward {
         let of_span = || spans.find_map(|span| span.extensions().get::<Stream>().map(|Stream(stream)| stream.clone()));
         words.stream = words.stream.or_else(of_span);
         // Where it is full, Python has not taken a line for long: nobody is to wait for that.
-        let _ = self.0.try_send(Some(Line { level, text: words.line() }));
+        let _ = self.0.try_send(Some(LogRecord { level, text: words.line() }));
     }
 }
 

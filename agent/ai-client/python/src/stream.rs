@@ -1,6 +1,6 @@
 //! One stream, for blocking callers and for asyncio.
 //!
-//! Waiting and taking are apart: [`Shared::fill`] waits until there is something and leaves all that is there in [`Got`],
+//! Waiting and taking are apart: [`SourceState::fill`] waits until there is something and leaves all that is there in [`Buffered`],
 //! from where it is taken one by one with the GIL held, which is released only to wait. A wait that is cancelled, by
 //! Ctrl-C or by asyncio, loses nothing, and whoever only asks for figures waits for nobody.
 
@@ -36,14 +36,14 @@ const BATCH: usize = 32;
 /// A stream with its GIL-free machinery. `mtxfleet.Stream` is what programs use.
 #[pyclass(frozen, module = "mtxfleet")]
 #[derive(Debug)]
-pub(crate) struct Source(Arc<Shared>);
+pub(crate) struct Source(Arc<SourceState>);
 
 #[derive(Debug)]
-struct Shared {
+struct SourceState {
     /// Held by whoever waits.
     phase: tokio::sync::Mutex<Phase>,
     /// Held for a moment only.
-    got: Mutex<Got>,
+    buffered: Mutex<Buffered>,
     opened: OnceLock<Opened>,
     closed: watch::Sender<bool>,
     /// Items taken over in one wait. They wait here beside the `buffer` of the library.
@@ -51,7 +51,7 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-struct Got {
+struct Buffered {
     items: VecDeque<Result<Item, client::Error>>,
     /// Given already, and to be given again with the next frame of their track.
     gaps: Vec<Discontinuity>,
@@ -88,9 +88,9 @@ impl Source {
     fn new(options: Options) -> PyResult<Self> {
         let config = StreamConfig::try_from(options)?;
         let batch = if config.latest.is_some() { 1 } else { BATCH };
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(SourceState {
             phase: tokio::sync::Mutex::new(Phase::Configured(Box::new(config))),
-            got: Mutex::default(),
+            buffered: Mutex::default(),
             opened: OnceLock::new(),
             closed: watch::Sender::new(false),
             batch,
@@ -104,8 +104,8 @@ impl Source {
 
     /// The same for asyncio: `bell` rings when it is open, or could not be. Whether it is open already.
     fn open_async(&self, bell: &Bell) -> PyResult<bool> {
-        let shared = Arc::clone(&self.0);
-        bell.after(async move { shared.reach(Wait::Open).await })
+        let state = Arc::clone(&self.0);
+        bell.after(async move { state.reach(Wait::Open).await })
     }
 
     /// The next frame or discontinuity, waited for with the GIL released; `None` once the stream was closed. `decodes`: by who
@@ -133,14 +133,14 @@ impl Source {
     /// already.
     #[pyo3(signature = (bell, decodes=false))]
     fn ready_async(&self, bell: &Bell, decodes: bool) -> PyResult<bool> {
-        let shared = Arc::clone(&self.0);
-        bell.after(async move { shared.reach(Wait::Item { decodes }).await })
+        let state = Arc::clone(&self.0);
+        bell.after(async move { state.reach(Wait::Item { decodes }).await })
     }
 
     /// What has come and was not taken yet, if anything.
     fn take(&self) -> PyResult<Option<Taken>> {
-        let mut got = self.0.got();
-        match got.items.pop_front() {
+        let mut buffered = self.0.buffered();
+        match buffered.items.pop_front() {
             None => Ok(None),
             Some(Err(error)) => Err(to_python(&error)),
             Some(Ok(Item::Discontinuity(gap))) => {
@@ -148,12 +148,12 @@ impl Source {
                     gap,
                     self.0.opened.get().map(|opened| opened.tracks.as_slice()).unwrap_or_default(),
                 );
-                got.gaps.push(gap.clone());
+                buffered.gaps.push(gap.clone());
                 Ok(Some(Taken::Gap(gap)))
             }
-            Some(Ok(Item::Frame(frame))) if got.gaps.is_empty() => Ok(Some(Taken::Frame(Frame::new(frame, None)))),
+            Some(Ok(Item::Frame(frame))) if buffered.gaps.is_empty() => Ok(Some(Taken::Frame(Frame::new(frame, None)))),
             Some(Ok(Item::Frame(frame))) => {
-                let before = got.gaps.extract_if(.., |gap| gap.track() == frame.track);
+                let before = buffered.gaps.extract_if(.., |gap| gap.track() == frame.track);
                 let gap = before.reduce(|whole, next| whole.and(&next));
                 Ok(Some(Taken::Frame(Frame::new(frame, gap))))
             }
@@ -175,7 +175,7 @@ impl Source {
     /// Whether there is more to take already, for who decodes up to the newest picture.
     fn has_more(&self) -> PyResult<bool> {
         let _entered = runtime()?.enter();
-        Ok(self.0.reach(Wait::Item { decodes: true }).now_or_never().is_some() && !self.0.got().items.is_empty())
+        Ok(self.0.reach(Wait::Item { decodes: true }).now_or_never().is_some() && !self.0.buffered().items.is_empty())
     }
 
     /// Nothing was begun yet.
@@ -188,7 +188,7 @@ impl Source {
     #[getter]
     fn is_over(&self) -> bool {
         let over = || self.0.phase.try_lock().is_ok_and(|phase| matches!(*phase, Phase::Over));
-        *self.0.closed.borrow() || (over() && self.0.got().items.is_empty())
+        *self.0.closed.borrow() || (over() && self.0.buffered().items.is_empty())
     }
 
     /// Closes the connections and sends the last reports; a few seconds at most. What waits elsewhere ends. Interrupted
@@ -198,9 +198,9 @@ impl Source {
     }
 
     fn close_async(&self, bell: &Bell) -> PyResult<bool> {
-        let shared = Arc::clone(&self.0);
+        let state = Arc::clone(&self.0);
         bell.after(async move {
-            shared.close().await;
+            state.close().await;
             Ok(())
         })
     }
@@ -272,7 +272,7 @@ pub(crate) fn wait_any(
     decodes: bool,
 ) -> PyResult<bool> {
     let (runtime, limit) = (runtime()?, duration("timeout", timeout)?);
-    let sources: Vec<Arc<Shared>> = sources.iter().map(|source| Arc::clone(&source.0)).collect();
+    let sources: Vec<Arc<SourceState>> = sources.iter().map(|source| Arc::clone(&source.0)).collect();
     if sources.is_empty() {
         return Ok(false);
     }
@@ -290,9 +290,9 @@ pub(crate) fn close_all(python: Python<'_>, sources: Vec<PyRef<'_, Source>>) -> 
     close(python, sources.iter().map(|source| Arc::clone(&source.0)).collect())
 }
 
-fn close(python: Python<'_>, sources: Vec<Arc<Shared>>) -> PyResult<()> {
+fn close(python: Python<'_>, sources: Vec<Arc<SourceState>>) -> PyResult<()> {
     let runtime = runtime()?;
-    let mut closing = runtime.spawn(join_all(sources.into_iter().map(|shared| async move { shared.close().await })));
+    let mut closing = runtime.spawn(join_all(sources.into_iter().map(|state| async move { state.close().await })));
     // An event loop on this very thread may hold a stream: closing goes on once that turns.
     let end = Instant::now() + CLOSES_WITHIN;
     while Instant::now() < end
@@ -341,7 +341,7 @@ impl Source {
     }
 }
 
-impl Shared {
+impl SourceState {
     /// Cancel-safe.
     async fn reach(&self, what: Wait) -> Result<(), client::Error> {
         let mut closed = self.closed.subscribe();
@@ -354,7 +354,7 @@ impl Shared {
                     (opened, Wait::Open) => return opened,
                     (Ok(()), Wait::Item { decodes }) => self.fill(&mut phase, decodes).await,
                     // For whoever takes next.
-                    (Err(error), Wait::Item { .. }) => self.got().items.push_back(Err(error)),
+                    (Err(error), Wait::Item { .. }) => self.buffered().items.push_back(Err(error)),
                 }
                 Ok(())
             } => reached,
@@ -387,7 +387,7 @@ impl Shared {
     /// Waits until a frame, a gap, an error or the end is there, and takes along what has come as well. Cancel-safe:
     /// nothing is awaited with an item in hand.
     async fn fill(&self, phase: &mut Phase, decodes: bool) {
-        if !self.got().items.is_empty() {
+        if !self.buffered().items.is_empty() {
             return;
         }
         let Phase::Open(stream) = phase else { return };
@@ -397,12 +397,12 @@ impl Shared {
                 *phase = Phase::Over;
                 return;
             };
-            let mut got = self.got();
-            got.items.push_back(item);
-            if got.items.len() >= self.batch {
+            let mut buffered = self.buffered();
+            buffered.items.push_back(item);
+            if buffered.items.len() >= self.batch {
                 return;
             }
-            drop(got);
+            drop(buffered);
             match stream.next().now_or_never() {
                 Some(more) => next = more,
                 None => return,
@@ -418,11 +418,11 @@ impl Shared {
             Phase::Opening(opening) => opening.abort(),
             Phase::Configured(_) | Phase::Over => {}
         }
-        self.got().items.clear();
+        self.buffered().items.clear();
     }
 
-    fn got(&self) -> MutexGuard<'_, Got> {
-        self.got.lock().unwrap_or_else(PoisonError::into_inner)
+    fn buffered(&self) -> MutexGuard<'_, Buffered> {
+        self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn opened(&self) -> PyResult<&Opened> {

@@ -2,7 +2,7 @@ use super::*;
 use crate::budget::{Budget, OWN};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::replay::Replay;
-use crate::resume::{Entry as Entered, Recorded};
+use crate::resume::{Entry, Recorded};
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -89,7 +89,7 @@ fn frames_of_an_earlier_life_are_marked_by_the_clock_of_this_machine_whatever_th
         assembly.born = Some(born);
         let clock_ahead = ahead.as_millis() as i64 - behind.as_millis() as i64;
         let filling = assembly.splice.need().expect("a recording is wanted").filling;
-        assembly.splice.begin(Entered { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
+        assembly.splice.begin(Entry { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead });
         for n in 0..100 {
             let wall = taken(n) + ahead - behind;
             let (ticks, keyframe, lead) = (3_600 * n as i64, n == 0, n < 20);
@@ -129,29 +129,29 @@ fn a_worker_that_starts_again_knows_when_its_first_live_frames_were_taken() {
 #[tokio::test]
 async fn a_worker_that_comes_back_gets_every_live_frame_from_then_on_whatever_becomes_of_the_recording() {
     let why = || "the disk is full".to_owned();
-    let troubles: [fn(String) -> playback::Event; 4] =
+    let failures: [fn(String) -> playback::Event; 4] =
         [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown, playback::Event::Nothing];
-    for trouble in troubles {
+    for failure in failures {
         let (_, _, mut replay) = camera_that_went_off();
         let (two, _) = two_legs();
         let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
         let leg = assembly.open_leg(ms(0), &[]);
         assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
         push_frames(&mut assembly, leg, 0..25);
-        replay.apply(ms(1_000), trouble(why()), &mut assembly);
+        replay.apply(ms(1_000), failure(why()), &mut assembly);
         push_frames(&mut assembly, leg, 25..50);
         assembly.abandon();
         let frames = std::iter::from_fn(|| assembly.take()).filter(|item| matches!(item, Item::Frame(_)));
-        assert_eq!(frames.count(), 50, "{:?}", trouble(why()));
+        assert_eq!(frames.count(), 50, "{:?}", failure(why()));
     }
 }
 
 #[tokio::test]
-async fn live_frames_that_are_let_go_for_a_recording_wait_again_when_it_is_gone() {
+async fn live_frames_that_are_skipped_for_a_recording_wait_again_when_it_is_gone() {
     for gone in [playback::Event::BrokeOff, playback::Event::Failed, playback::Event::Unknown] {
         let (mut assembly, leg, mut replay) = packets_were_lost();
         replay.apply(ms(2_400), playback::Event::Busy("others are served".to_owned()), &mut assembly);
-        assert!(assembly.splice.let_go(), "it is promised");
+        assert!(assembly.splice.skip_live(), "it is promised");
         push_frames(&mut assembly, leg, 60..85);
         assert_eq!(assembly.splice.held(), 0);
         replay.apply(ms(3_400), gone("its agent went".to_owned()), &mut assembly);
@@ -161,7 +161,7 @@ async fn live_frames_that_are_let_go_for_a_recording_wait_again_when_it_is_gone(
 }
 
 #[test]
-fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are_let_go_where_it_has_them() {
+fn live_frames_wait_for_a_recording_up_to_a_number_and_up_to_their_bytes_and_are_skipped_where_it_has_them() {
     // Other streams hold all that is not each one's own.
     static NO_MORE: Budget = Budget::new(0);
     let many = OWN / 60_000;
@@ -350,7 +350,7 @@ async fn a_recording_is_asked_again_once_all_that_it_gave_was_taken() {
     let end = replay.next().await;
     replay.apply(
         ms(0),
-        playback::Event::Begin(Entered { filling: 0, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 }),
+        playback::Event::Begin(Entry { filling: 0, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 }),
         &mut assembly,
     );
     let early = tokio::time::timeout(Duration::from_secs(60), replay.next()).await;

@@ -25,12 +25,12 @@ pub(super) enum Kind {
 struct Recent<T> {
     order: VecDeque<T>,
     known: HashSet<T>,
-    room: usize,
+    capacity: usize,
 }
 
 impl<T: Clone + Eq + Hash> Recent<T> {
-    fn new(room: usize) -> Self {
-        Self { order: VecDeque::new(), known: HashSet::new(), room }
+    fn new(capacity: usize) -> Self {
+        Self { order: VecDeque::new(), known: HashSet::new(), capacity }
     }
 
     /// False when it was there.
@@ -39,7 +39,7 @@ impl<T: Clone + Eq + Hash> Recent<T> {
             return false;
         }
         self.order.push_back(item);
-        if self.order.len() > self.room
+        if self.order.len() > self.capacity
             && let Some(oldest) = self.order.pop_front()
         {
             self.known.remove(&oldest);

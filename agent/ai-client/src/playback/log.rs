@@ -491,8 +491,8 @@ impl Log {
 
     /// What was asked last was not answered: another agent may reach what this one does not. True: nobody else shows this piece, which is
     /// asked for again after a pause.
-    pub(crate) fn failed(&mut self, ask: &Ask, trouble: ReadFailure) -> bool {
-        let is_busy = trouble == ReadFailure::Busy;
+    pub(crate) fn failed(&mut self, ask: &Ask, failure: ReadFailure) -> bool {
+        let is_busy = failure == ReadFailure::Busy;
         match (ask, &mut self.reading) {
             (Ask::List(agent), _) => {
                 let next = (agent + 1) % self.agents;
@@ -513,9 +513,9 @@ impl Log {
                 }
             }
             (Ask::Read(..), Some(reading)) => {
-                reading.failed(trouble, self.agents);
+                reading.failed(failure, self.agents);
                 self.failures += 1;
-                if trouble == ReadFailure::Slow {
+                if failure == ReadFailure::Slow {
                     // Its camera may be at another node by now. To ask every agent would take as long each time.
                     self.search();
                     self.unasked.truncate(1);

@@ -185,7 +185,7 @@ impl<T> Splice<T> {
             self.tell_gap(before, lost_packets, DiscontinuityKind::Lost);
         }
         let lost_packets = (!(missing && lost)).then_some(counted);
-        self.made_up_for(filling.gap.map(|gap| Discontinuity { lost_packets, ..gap }), filling.let_go);
+        self.made_up_for(filling.gap.map(|gap| Discontinuity { lost_packets, ..gap }), filling.skipped);
         self.held.drain(..given);
         self.given_before += given as u64;
         self.shift = shift;
@@ -193,7 +193,7 @@ impl<T> Splice<T> {
         self.join();
     }
 
-    /// A recording had what the stitch missed, also among frames that were let go.
+    /// A recording had what the stitch missed, also among frames that were skipped.
     pub(super) fn made_up_for(&mut self, gap: Option<Discontinuity>, mut all: Undecided) {
         gap.into_iter().for_each(|gap| all.add(gap));
         self.repaired_packets += all.packets;

@@ -226,13 +226,13 @@ fn where_pictures_repeat_clocks_are_trusted_as_far_as_frames_come_evenly() {
 }
 
 #[test]
-fn live_frames_that_were_let_go_come_from_the_recording_and_live_goes_on_at_its_end() {
+fn live_frames_that_were_skipped_come_from_the_recording_and_live_goes_on_at_its_end() {
     let mut splice = after(100);
     splice.gap(gap(99, 160, DiscontinuityKind::Lost));
     (160..170).for_each(|n| splice.live(live(n, 0)));
-    assert!(!splice.let_go(), "no recording is known to have them");
+    assert!(!splice.skip_live(), "no recording is known to have them");
     take(&mut splice, 80..150, false);
-    assert!(splice.let_go());
+    assert!(splice.skip_live());
     // It has what is missing among them as well.
     splice.gap(gap(169, 175, DiscontinuityKind::Lost));
     (175..200).for_each(|n| splice.live(live(n, 0)));

@@ -78,7 +78,7 @@ impl Session {
                 if let Some(assembly) = &mut self.assembly {
                     assembly.tried_in_vain(now, error.may_be_off());
                 }
-                if self.ready.is_some() && !std::mem::replace(&mut self.complained, true) {
+                if self.ready.is_some() && !std::mem::replace(&mut self.warned, true) {
                     let (stream, why) = (&self.settings.stream, error.to_string());
                     tracing::warn!(%stream, %target, why, "it cannot be opened yet, and is tried again");
                 }
@@ -134,7 +134,7 @@ impl Session {
         for _ in 1..AT_ONCE {
             let goes_on = matches!(item, Some(Ok(LegItem::Rtp { marker: false, .. })));
             self.packet(index, item);
-            if !goes_on || !self.has_room() {
+            if !goes_on || !self.may_read() {
                 return;
             }
             match self.legs[index].leg.poll_item(&mut Context::from_waker(Waker::noop())) {
@@ -186,7 +186,7 @@ impl Session {
     pub(super) fn tick(&mut self) {
         let now = self.now();
         let since = now.saturating_sub(std::mem::replace(&mut self.ticked, now));
-        let is_read = self.has_room();
+        let is_read = self.may_read();
         if !is_read {
             // Nothing can be said about silence.
             self.legs.iter_mut().for_each(|running| running.heard = now);

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::payload::{self, Start};
+use crate::payload::{self, UnitStart};
 use crate::types::{Codec, RtpPacket};
 
 /// Beside its payload, what a buffered packet is counted for: `RtpPacket` itself and the allocation behind `Bytes`.
@@ -76,7 +76,7 @@ pub(crate) struct Unit {
     /// Payload bytes.
     pub(crate) len: usize,
     pub(crate) keyframe: bool,
-    pub(crate) start: Start,
+    pub(crate) start: UnitStart,
     pub(crate) gap: Gap,
     pub(crate) received: Duration,
     pub(crate) continuation: bool,
@@ -180,7 +180,7 @@ impl Assembler {
             };
             self.last = Some((seq, time));
             let start = match self.codec {
-                Codec::Other if joining.begins(seq, time) => Start::Sure,
+                Codec::Other if joining.begins(seq, time) => UnitStart::Sure,
                 _ => payload::unit_start(self.codec, &packet.payload),
             };
             self.begin(seq, time, packet, start, false);
@@ -207,18 +207,18 @@ impl Assembler {
                 }
                 Some(_) => {
                     self.finish(now, seq - 1, habits, &mut whole);
-                    self.begin(seq, time, packet, Start::Sure, false);
+                    self.begin(seq, time, packet, UnitStart::Sure, false);
                 }
-                None if time != last_time => self.begin(seq, time, packet, Start::Sure, false),
+                None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure, false),
                 None if self.skipping => {}
                 // A picture ended, and another begins: the sender's clock went back.
-                None if self.ended_in_slice && payload::unit_start(self.codec, &packet.payload) != Start::No => {
-                    self.begin(seq, time, packet, Start::Sure, false);
+                None if self.ended_in_slice && payload::unit_start(self.codec, &packet.payload) != UnitStart::No => {
+                    self.begin(seq, time, packet, UnitStart::Sure, false);
                 }
                 None => {
                     // The marker came too early, or many units share a timestamp, which is the same to us.
                     habits.end = UnitEnd::NextTimestamp;
-                    self.begin(seq, time, packet, Start::Sure, true);
+                    self.begin(seq, time, packet, UnitStart::Sure, true);
                 }
             }
         } else {
@@ -227,15 +227,16 @@ impl Assembler {
                 self.whole_until = None;
             }
             // With the old timestamp it is the tail of a unit whose middle is missing.
-            let start = if time == last_time { Start::No } else { payload::unit_start(self.codec, &packet.payload) };
+            let start =
+                if time == last_time { UnitStart::No } else { payload::unit_start(self.codec, &packet.payload) };
             self.begin(seq, time, packet, start, false);
         }
         self.end_with_packet(now, habits, &mut whole);
         true
     }
 
-    fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: Start, continuation: bool) {
-        self.skipping = start == Start::No;
+    fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: UnitStart, continuation: bool) {
+        self.skipping = start == UnitStart::No;
         if self.skipping {
             self.open = None;
             return;
@@ -297,11 +298,11 @@ impl Assembler {
     fn starts_whole(&self, open: &Unit, habits: &mut Habits) -> bool {
         if self.codec == Codec::Other {
             habits.several |= open.packets.len() > 1;
-            return open.start == Start::Sure || !habits.several;
+            return open.start == UnitStart::Sure || !habits.several;
         }
         let nal_type = payload::first_nal_type(self.codec, &open.packets[0].payload);
         let (class, bit) = (usize::from(open.keyframe), 1 << nal_type);
-        if open.start == Start::Sure {
+        if open.start == UnitStart::Sure {
             habits.starts[class] |= bit;
             return true;
         }

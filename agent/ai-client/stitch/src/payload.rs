@@ -11,7 +11,7 @@ use crate::types::{Codec, RtpPacket};
 
 /// How sure the first packet makes it that nothing of its access unit lies before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Start {
+pub(crate) enum UnitStart {
     /// In the middle of a unit, as far as the payload tells.
     No,
     /// A first slice, or parameter sets: a unit can start so, but an SEI or a parameter set may be missing before it.
@@ -141,32 +141,32 @@ fn walk(codec: Codec, packets: &[RtpPacket], sink: &mut impl NalSink) {
 }
 
 /// Whether an access unit can start with this payload.
-pub(crate) fn unit_start(codec: Codec, payload: &[u8]) -> Start {
+pub(crate) fn unit_start(codec: Codec, payload: &[u8]) -> UnitStart {
     match form(codec, payload) {
-        _ if codec == Codec::Other => Start::Likely,
+        _ if codec == Codec::Other => UnitStart::Likely,
         Form::Single => nal_start(codec, payload),
-        Form::Aggregate(units) => aggregated(units).next().map_or(Start::No, |unit| nal_start(codec, unit)),
+        Form::Aggregate(units) => aggregated(units).next().map_or(UnitStart::No, |unit| nal_start(codec, unit)),
         Form::Fragment { header, first: true, piece } => {
             let header_len = header_len(codec);
             let mut nal = [header[0], header[1], 0];
             nal[header_len] = piece.first().copied().unwrap_or(0);
             nal_start(codec, &nal[..=header_len])
         }
-        Form::Fragment { .. } | Form::Opaque => Start::No,
+        Form::Fragment { .. } | Form::Opaque => UnitStart::No,
     }
 }
 
 /// H.264 section 7.4.1.2.3 and H.265 section 7.4.2.4.4: which NAL units can be the first of an access unit. The first
 /// bit of a slice header tells: `first_mb_in_slice` is ue(v), whose zero is a single 1; in H.265 it is
 /// `first_slice_segment_in_pic_flag`.
-fn nal_start(codec: Codec, nal: &[u8]) -> Start {
-    let Some(header) = nal.first() else { return Start::No };
+fn nal_start(codec: Codec, nal: &[u8]) -> UnitStart {
+    let Some(header) = nal.first() else { return UnitStart::No };
     let first_slice = nal.get(header_len(codec)).is_some_and(|byte| byte & 0x80 != 0);
     match (codec, nal_type(codec, *header)) {
-        (Codec::H264, 9) | (Codec::H265, 35) => Start::Sure,
-        (Codec::H264, 6..=8 | 14..=15) | (Codec::H265, 32..=34 | 39) => Start::Likely,
-        (Codec::H264, 1 | 2 | 5) | (Codec::H265, 0..=31) if first_slice => Start::Likely,
-        _ => Start::No,
+        (Codec::H264, 9) | (Codec::H265, 35) => UnitStart::Sure,
+        (Codec::H264, 6..=8 | 14..=15) | (Codec::H265, 32..=34 | 39) => UnitStart::Likely,
+        (Codec::H264, 1 | 2 | 5) | (Codec::H265, 0..=31) if first_slice => UnitStart::Likely,
+        _ => UnitStart::No,
     }
 }
 

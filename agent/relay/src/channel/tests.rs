@@ -54,7 +54,7 @@ pub(crate) struct Seat {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
     idle: Arc<Idle>,
-    starts: Vec<Option<Start>>,
+    starts: Vec<Option<FirstPacket>>,
 }
 
 impl Seat {
@@ -91,8 +91,8 @@ impl Seat {
     }
 
     /// As the reader's connection has it.
-    pub(crate) fn into_line(self, latest: Option<Duration>) -> crate::line::Line {
-        crate::line::Line::new(self.queue, self.counters, latest)
+    pub(crate) fn into_backlog(self, latest: Option<Duration>) -> crate::backlog::Backlog {
+        crate::backlog::Backlog::new(self.queue, self.counters, latest)
     }
 
     /// As his session does.
@@ -156,7 +156,7 @@ fn who_waits_long_for_a_keyframe_gets_signs_of_life_and_who_reads_gets_none() {
     let mut seat = Seat::join(&channel, 64);
     let ssrc = channel.ssrc(0).expect("a track").to_be_bytes();
     let mut signs = || {
-        channel.reassure(true);
+        channel.keep_alive(true);
         let waiting = std::iter::from_fn(|| seat.queue.try_recv().ok());
         let messages = waiting.filter_map(|o| if let Outgoing::Message(bytes) = o { Some(bytes) } else { None });
         messages.filter(|message| *message != b"PLAY").collect::<Vec<_>>()

@@ -151,9 +151,9 @@ async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behin
     let (mut vlc, mut other) = (Client::connect(&fixture).await, Client::play(&fixture).await);
     assert_eq!(vlc.status("SETUP", "cam1/trackID=0", "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n").await, 200);
     assert_eq!(vlc.status("PLAY", "cam1/", "User-Agent: LibVLC/3.0.24 (LIVE555 Streaming Media)\r\n").await, 200);
-    (0..2).for_each(|_| fixture.channel.reassure(false));
+    (0..2).for_each(|_| fixture.channel.keep_alive(false));
     fixture.channel.push_test_unit(0, true, 1, 100);
-    (0..3).for_each(|_| fixture.channel.reassure(false));
+    (0..3).for_each(|_| fixture.channel.keep_alive(false));
     fixture.channel.push_test_unit(0, false, 2, 100);
 
     assert_eq!([other.packet().await, other.packet().await], [1, 2]);

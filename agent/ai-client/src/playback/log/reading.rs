@@ -60,10 +60,10 @@ impl Reading {
     }
 
     /// One of so many agents has not given it.
-    pub fn failed(&mut self, trouble: ReadFailure, agents: usize) {
+    pub fn failed(&mut self, failure: ReadFailure, agents: usize) {
         self.cursor.agent = (self.cursor.agent + 1) % agents;
-        self.hangs = trouble == ReadFailure::Slow;
-        self.broken += match trouble {
+        self.hangs = failure == ReadFailure::Slow;
+        self.broken += match failure {
             ReadFailure::Busy | ReadFailure::Way | ReadFailure::Slow => 0,
             ReadFailure::Recording => 1,
             ReadFailure::Gone => 2,

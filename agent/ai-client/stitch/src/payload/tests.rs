@@ -56,21 +56,21 @@ fn the_hash_is_of_the_pictures_however_packetised() {
 #[test]
 fn unit_starts_are_told_from_first_bytes() {
     let h264 = |payload: &[u8]| unit_start(Codec::H264, payload);
-    assert_eq!(h264(&[9, 0xf0]), Start::Sure);
-    assert_eq!(h264(&[0x67, 1]), Start::Likely);
-    assert_eq!(h264(&[0x41, 0x9a]), Start::Likely, "first_mb_in_slice 0");
-    assert_eq!(h264(&[0x41, 0x4a]), Start::No, "a later slice");
-    assert_eq!(h264(&[0x5c, 0x81, 0x9a]), Start::Likely, "the first fragment of a first slice");
-    assert_eq!(h264(&[0x5c, 0x81, 0x4a]), Start::No, "the first fragment of a later slice");
-    assert_eq!(h264(&[0x5c, 0x01, 0x9a]), Start::No, "a later fragment");
-    assert_eq!(h264(&[24, 0, 2, 9, 0xf0, 0, 2, 0x67, 1]), Start::Sure);
+    assert_eq!(h264(&[9, 0xf0]), UnitStart::Sure);
+    assert_eq!(h264(&[0x67, 1]), UnitStart::Likely);
+    assert_eq!(h264(&[0x41, 0x9a]), UnitStart::Likely, "first_mb_in_slice 0");
+    assert_eq!(h264(&[0x41, 0x4a]), UnitStart::No, "a later slice");
+    assert_eq!(h264(&[0x5c, 0x81, 0x9a]), UnitStart::Likely, "the first fragment of a first slice");
+    assert_eq!(h264(&[0x5c, 0x81, 0x4a]), UnitStart::No, "the first fragment of a later slice");
+    assert_eq!(h264(&[0x5c, 0x01, 0x9a]), UnitStart::No, "a later fragment");
+    assert_eq!(h264(&[24, 0, 2, 9, 0xf0, 0, 2, 0x67, 1]), UnitStart::Sure);
     let h265 = |payload: &[u8]| unit_start(Codec::H265, payload);
-    assert_eq!(h265(&[35 << 1, 1, 0x50]), Start::Sure);
-    assert_eq!(h265(&[32 << 1, 1]), Start::Likely);
-    assert_eq!(h265(&[1 << 1, 1, 0x80]), Start::Likely);
-    assert_eq!(h265(&[1 << 1, 1, 0x7f]), Start::No);
-    assert_eq!(h265(&[49 << 1, 1, 0x80 | 1, 0x80]), Start::Likely);
-    assert_eq!(h265(&[49 << 1, 1, 1, 0x80]), Start::No);
+    assert_eq!(h265(&[35 << 1, 1, 0x50]), UnitStart::Sure);
+    assert_eq!(h265(&[32 << 1, 1]), UnitStart::Likely);
+    assert_eq!(h265(&[1 << 1, 1, 0x80]), UnitStart::Likely);
+    assert_eq!(h265(&[1 << 1, 1, 0x7f]), UnitStart::No);
+    assert_eq!(h265(&[49 << 1, 1, 0x80 | 1, 0x80]), UnitStart::Likely);
+    assert_eq!(h265(&[49 << 1, 1, 1, 0x80]), UnitStart::No);
 }
 
 #[test]

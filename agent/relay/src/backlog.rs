@@ -12,7 +12,7 @@ use crate::channel::Counters;
 use crate::writer::Outgoing;
 
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct Backlog {
     queue: mpsc::Receiver<Outgoing>,
     counters: Arc<Counters>,
     /// `None` where every frame is written, however old.
@@ -21,7 +21,7 @@ pub(crate) struct Line {
     messages: VecDeque<Outgoing>,
 }
 
-impl Line {
+impl Backlog {
     pub(crate) fn new(queue: mpsc::Receiver<Outgoing>, counters: Arc<Counters>, latest: Option<Duration>) -> Self {
         Self { queue, counters, newest: latest.map(Newest::new), messages: VecDeque::new() }
     }
@@ -77,15 +77,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_reader_that_wants_the_newest_goes_on_at_keyframes_and_is_counted() {
         let channel = Channel::new("cam1", vec![video(), audio()]);
-        let mut line = Seat::join(&channel, 2048).into_line(Some(Duration::from_secs(1)));
-        assert!(matches!(line.next().await, Some(Outgoing::Message(_))));
+        let mut backlog = Seat::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
+        assert!(matches!(backlog.next().await, Some(Outgoing::Message(_))));
         let mut written = Vec::new();
         for number in 0..100 {
             tokio::time::advance(Duration::from_millis(100)).await;
             channel.push_test_unit(0, number % 8 == 0, number, 100);
             // One of five is written.
             if number % 5 == 4
-                && let Some(Outgoing::Unit { unit, .. }) = line.try_next()
+                && let Some(Outgoing::Unit { unit, .. }) = backlog.try_next()
             {
                 assert!(number - unit.timestamp <= 10, "{} at {number}", unit.timestamp);
                 written.push(unit.timestamp);
@@ -95,7 +95,7 @@ mod tests {
         let goes_on = |pair: &[u32]| pair[1] == pair[0] + 1 || pair[1].is_multiple_of(8);
         assert!(written.windows(2).all(goes_on), "{written:?}");
         assert!(channel.totals().1 > 50);
-        let left = std::iter::from_fn(|| line.try_next()).count();
+        let left = std::iter::from_fn(|| backlog.try_next()).count();
         // With its headers. The writer takes off what it writes.
         assert_eq!(channel.queued(), [(written.len() + left) * 116], "bytes of what was left out are not queued");
     }
@@ -103,13 +103,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn whoever_is_late_between_two_keyframes_waits_for_the_next_one() {
         let channel = Channel::new("cam1", vec![video()]);
-        let mut line = Seat::join(&channel, 2048).into_line(Some(Duration::from_secs(1)));
-        assert!(matches!(line.next().await, Some(Outgoing::Message(_))));
+        let mut backlog = Seat::join(&channel, 2048).into_backlog(Some(Duration::from_secs(1)));
+        assert!(matches!(backlog.next().await, Some(Outgoing::Message(_))));
         channel.push_test_unit(0, true, 0, 100);
         tokio::time::advance(Duration::from_secs(2)).await;
         channel.push_test_unit(0, false, 1, 100);
-        assert!(line.try_next().is_none(), "both are too old, or of no use without the other");
-        let next = tokio::spawn(async move { line.next().await });
+        assert!(backlog.try_next().is_none(), "both are too old, or of no use without the other");
+        let next = tokio::spawn(async move { backlog.next().await });
         for number in [2, 40] {
             tokio::task::yield_now().await;
             channel.push_test_unit(0, number == 40, number, 100);
