@@ -30,7 +30,7 @@ const LONGEST_CRASH: Duration = Duration::from_secs(30);
 /// go on without it.
 const MOST_HELD: usize = 4096;
 
-/// Legs whose parameter sets are kept, those that are closed included.
+/// Closed legs whose parameter sets are kept.
 const LEGS_REMEMBERED: usize = 4;
 
 /// An application that is behind reads frames this late at most: its server keeps no more.
@@ -50,8 +50,10 @@ pub(crate) struct Assembly {
     clocks: Vec<WallClock<LegKey>>,
     /// Of the watched track, when the last frame whose time is known was taken, by its RTP time.
     taken: Option<(i64, SystemTime)>,
-    /// Of each leg that is open, the parameter sets of each track: a camera that comes back may have others.
+    /// Of each leg that is open, or among `closed`, the parameter sets of each track: a camera that comes back may have others.
     parameters: Vec<(LegKey, Vec<Bytes>)>,
+    /// The legs that were closed last, oldest first.
+    closed: VecDeque<LegKey>,
     /// The first video track, or the first track where there is none.
     watched: usize,
     pace: Pace,
@@ -112,6 +114,7 @@ impl Assembly {
             clocks,
             taken: None,
             parameters: Vec::new(),
+            closed: VecDeque::new(),
             watched,
             pace: Pace::default(),
             splice,
@@ -166,10 +169,10 @@ impl Assembly {
         self.collect();
         self.clocks.iter_mut().for_each(|clock| clock.forget(&leg));
         // What a closed leg brought may still wait in the stitch, and recordings want the last one's.
-        if let Some(at) =
-            self.parameters.iter().position(|(of, _)| *of == leg).filter(|_| self.parameters.len() > LEGS_REMEMBERED)
-        {
-            self.parameters.remove(at);
+        self.closed.push_back(leg);
+        if self.closed.len() > LEGS_REMEMBERED {
+            let oldest = self.closed.pop_front();
+            self.parameters.retain(|(of, _)| Some(*of) != oldest);
         }
     }
 

@@ -225,6 +225,35 @@ async fn a_worker_that_comes_back_to_a_busy_process_gives_its_recording_up_only_
 }
 
 #[test]
+fn a_recorded_keyframe_gets_the_parameter_sets_of_the_last_leg_however_many_there_were() {
+    let (two, _) = two_legs();
+    let mut assembly = Assembly::new(Instant::now(), two.tracks.clone(), false, true, None);
+    let sets = |leg: u8| Bytes::from(vec![0, 0, 0, 1, 0x67, leg, 0, 0, 0, 1, 0x68, leg]);
+    for leg in 1..=10 {
+        let key = assembly.open_leg(ms(0), &[Track { parameter_sets: sets(leg), ..two.tracks[0].clone() }]);
+        assembly.close_leg(ms(0), key);
+    }
+    assert!(assembly.parameters.len() <= LEGS_REMEMBERED);
+    assembly.resume(vec![HandedOver { hash: 0, time: 0, wall: wall_now() }]);
+    let filling = assembly.splice.need().expect("a recording is wanted").filling;
+    assembly.splice.begin(Entry { filling, offset: 0, by_clock: false, after_hole: false, clock_ahead: 0 });
+    let frame = vec![RtpPacket { sequence: 0, timestamp: 0, marker: true, payload: vec![0x65, 0x88].into() }];
+    let (ticks, wall) = (3_600, wall_now());
+    assembly.recorded(Recorded {
+        hash: 1,
+        ticks,
+        decoded: ticks,
+        lasts: 3_600,
+        keyframe: true,
+        lead: false,
+        wall,
+        frame,
+    });
+    let Some(Item::Frame(frame)) = assembly.take() else { panic!("it is handed over") };
+    assert_eq!(frame.parameter_sets.map(|sets| sets.annex_b), Some(sets(10)));
+}
+
+#[test]
 fn legs_that_nobody_reads_are_not_taken_for_silent() {
     let (mut assembly, new) = two_legs();
     for tick in 1..=100 {
