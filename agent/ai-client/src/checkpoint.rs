@@ -389,7 +389,7 @@ impl Store {
                 return Ok(());
             }
             tokio::select! {
-                () = self.ledger.changed.notified(), if self.ledger.done() - noted < self.rules.every_frames => {}
+                () = self.ledger.changed.notified() => {}
                 _ = stop.changed() => {}
                 () = tokio::time::sleep(self.rules.every.min(RETRY)) => {}
             }

@@ -1,7 +1,8 @@
-//! Claims and records on a real Redis that loses everything.
+//! Claims and records on a real Redis that loses everything, and when a checkpoint is written.
 
 use super::*;
 use crate::shared_redis::tests::{a_redis, settings};
+use crate::{Codec, StreamConfig};
 
 fn record(settings: &CheckedConfig, done: u64) -> String {
     let checkpoint = Checkpoint {
@@ -105,4 +106,33 @@ async fn a_worker_that_starts_before_an_agent_finds_redis_emptied_is_told_too() 
     let (opened, ()) = tokio::join!(Store::open(&settings, Checkpoints::default()), agent);
     let start = opened.expect("opened").1;
     assert!(matches!(&start, Start::Unknown { .. }), "{start:?}");
+}
+
+/// Paused time stands still while the journal is written.
+#[tokio::test(start_paused = true)]
+async fn frames_that_are_finished_with_during_a_write_are_written_right_after_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let rules = Checkpoints { every_frames: 1, journal: Some(folder.path().to_owned()), ..Checkpoints::explicit() };
+    let settings = CheckedConfig::try_from(StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab")).expect("valid");
+    let (store, _, resuming) = Store::open(&settings, rules).await.expect("opened");
+    let journal = store.journal.clone().expect("it has one");
+    let track = Track {
+        media: "video".to_owned(),
+        encoding: "h264".to_owned(),
+        codec: Codec::H264,
+        clock_rate: 90_000,
+        parameter_sets: bytes::Bytes::new(),
+        payload_type: 96,
+        rtpmap: None,
+        fmtp: None,
+    };
+    let (_stop, stopped) = watch::channel(());
+    tokio::spawn(store.run(track, stopped));
+    for time in 0..2 {
+        resuming.ledger.note(HandedOver { hash: 1, time, wall: Duration::ZERO }).done();
+        // The write begins.
+        tokio::task::yield_now().await;
+    }
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert_eq!(journal.read().expect("readable").map(|page| page.checkpoint.done), Some(2));
 }
