@@ -22,8 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    Bitrate, CamerasReport, Control, DecisionsReport, DrainReport, ImageId, Liveness, LoadReport, MemberView, Mono,
-    NodeFacts, NodeId, NodeState, Role, SettingsReport, StreamName, StreamReport, TermsReport, UnixMillis,
+    Bitrate, CamerasReport, Control, DecisionsReport, DrainReport, HealthReport, ImageId, Liveness, LoadReport,
+    MemberView, Mono, NodeFacts, NodeId, NodeState, Role, SettingsReport, StreamName, StreamReport, TermsReport,
+    UnixMillis,
 };
 
 use crate::plan::Plan;
@@ -110,6 +111,12 @@ impl Member {
     #[must_use]
     pub fn image(&self) -> Option<&ImageId> {
         self.peer.facts.as_ref()?.image.as_ref()
+    }
+
+    /// As it said last.
+    #[must_use]
+    pub fn health(&self) -> Option<&HealthReport> {
+        self.peer.load.as_ref()?.health.as_ref()
     }
 
     /// As it said last.

@@ -186,12 +186,16 @@ impl Replacer {
 
     /// Takes note of what other orchestrators of the role say that they ordered, the dead ones' last words among them. To be
     /// called all the time: what is heard first decides until when it counts, on the clock of this node alone.
-    pub fn heed<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = &'a [Replaced]>) {
+    ///
+    /// Each report comes with the time at which it was new here: last words stay in gossip as they are, and must not count anew.
+    pub fn heed<'a>(&mut self, now: Mono, reports: impl IntoIterator<Item = (Mono, &'a [Replaced])>) {
         self.heeded.retain(|_, until| *until > now);
-        for replaced in reports.into_iter().flatten() {
-            let left = self.settings.window.saturating_sub(Duration::from_secs(replaced.seconds_ago.into()));
-            if !left.is_zero() && !self.ordered.contains_key(&replaced.instance) {
-                self.heeded.entry(replaced.instance.clone()).or_insert(now + left);
+        for (heard, report) in reports {
+            for Replaced { instance, seconds_ago } in report {
+                let until = heard + self.settings.window.saturating_sub(Duration::from_secs((*seconds_ago).into()));
+                if until > now && !self.ordered.contains_key(instance) {
+                    self.heeded.entry(instance.clone()).or_insert(until);
+                }
             }
         }
     }

@@ -188,15 +188,16 @@ fn a_successor_goes_on_counting_where_its_predecessor_stopped() {
 
     // Another machine, whose clock says something else.
     let mut second = replacer();
-    second.heed(at(5_000), [said.as_slice()]);
+    second.heed(at(5_000), [(at(5_000), said.as_slice())]);
     let verdict = judge(&mut second, 5_000, &members, Some(&all));
     assert_eq!(replaced(&verdict), ["i-f", "i-g", "i-h"], "what was begun is finished");
     assert_eq!(verdict.held["i-i"].1, Postponed::Storm { lately: 3, at_most: 3 });
     assert_eq!(second.ordered_lately(at(5_005)), [], "what was heard is not said again");
     // Its last words stay in gossip as they were.
-    second.heed(at(5_400), [said.as_slice()]);
+    second.heed(at(5_400), [(at(5_000), said.as_slice())]);
     let rest = group(&["a", "b", "c", "d", "e", "i"]);
     assert_eq!(replaced(&judge(&mut second, 5_490, &members, Some(&rest))), [] as [&str; 0]);
+    second.heed(at(5_501), [(at(5_000), said.as_slice())]);
     assert_eq!(replaced(&judge(&mut second, 5_501, &members, Some(&rest))), ["i-i"], "500 s were left of ten minutes");
     assert_eq!(second.ordered_lately(at(5_506)).len(), 1);
     assert_eq!(replaced(&judge(&mut replacer(), 0, &members, Some(&rest))), ["i-i"], "who hears nothing begins anew");

@@ -33,7 +33,7 @@ impl Replacing {
     /// What other orchestrators of the role ordered, and operators want kept: to be heeded also by who does not lead yet.
     pub fn heed(&mut self, now: Mono, role: Role, fleet: &Fleet) {
         let of_role = fleet.others().filter(|member| member.is_of(role));
-        let said = of_role.filter_map(|member| Some(member.peer.load.as_ref()?.health.as_ref()?.replaced.as_slice()));
+        let said = of_role.filter_map(|member| Some((member.sampled_at, member.health()?.replaced.as_slice())));
         self.replacer.heed(now, said);
         self.replacer.note_kept(fleet.others());
     }
