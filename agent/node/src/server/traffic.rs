@@ -114,7 +114,9 @@ impl Traffic {
             // Whatever it counts next is less.
             *path = Flow { pause: path.pause, ..Flow::new(path.looked, u64::MAX) };
         }
-        *self = Self { discarded_total: self.discarded_total, paths, ..Self::default() };
+        // Sessions outlive a look that fails: what they have discarded is not to be counted once more.
+        let discarded = std::mem::take(&mut self.discarded);
+        *self = Self { discarded, discarded_total: self.discarded_total, paths, ..Self::default() };
     }
 
     /// Packets that readers were too slow for, since this agent started.
@@ -368,6 +370,11 @@ mod tests {
         }
         traffic.forget();
         assert_eq!(traffic.discarded_packets(), 6);
+        for _ in 0..2 {
+            traffic.look(&ServerSample { sessions: vec![session("c", 4)], ..ServerSample::default() });
+            traffic.forget();
+        }
+        assert_eq!(traffic.discarded_packets(), 10, "a session outlives a look that fails, and counts once");
     }
 
     #[test]
