@@ -166,6 +166,12 @@ impl Member {
         Some(load.sampled.0 as i64 - heard as i64)
     }
 
+    /// Its streams and their legs; none of a dead node, whose last report stays in gossip for a quarter of an hour.
+    #[must_use]
+    pub fn streams(&self) -> &[StreamReport] {
+        if self.liveness == Liveness::Dead { &[] } else { &self.peer.streams }
+    }
+
     #[must_use]
     pub fn has_ready(&self, stream: &StreamName) -> bool {
         self.peer.streams.iter().any(|s| s.ready && s.name == *stream)

@@ -112,7 +112,7 @@ impl Health {
             Role::Distribution => {
                 let read = streams.filter(|stream| stream.ready && (stream.readers > 0 || !stream.legs.is_empty()));
                 let flows_elsewhere = |name: &StreamName| {
-                    let mut everywhere = view.fleet.others().flat_map(|member| member.peer.streams.iter());
+                    let mut everywhere = view.fleet.others().flat_map(Member::streams);
                     everywhere.any(|stream| stream.owned && stream.flowing && stream.name == *name)
                 };
                 let stands_still = read.map(|stream| &stream.name).any(flows_elsewhere);

@@ -181,7 +181,7 @@ fn fit(helps: &str, NodeFacts { unit, config, .. }: &NodeFacts) -> String {
 
 fn all_well(view: View<'_>) -> String {
     let serving = |role| view.fleet.everyone().filter(|member| member.serves(role)).count();
-    let owned = view.fleet.everyone().flat_map(|member| member.peer.streams.iter()).filter(|stream| stream.owned);
+    let owned = view.fleet.everyone().flat_map(Member::streams).filter(|stream| stream.owned);
     let (ingestion, distribution) = (serving(Role::Ingestion), serving(Role::Distribution));
     let cameras = owned.filter(|stream| stream.ready).count();
     format!(

@@ -79,7 +79,7 @@ fn pulled<'a>(view: View<'a>, cameras: &'a [ObservedCamera]) -> Vec<(&'a NodeId,
 fn legs_at_owners(view: View<'_>, streams: &BTreeSet<StreamName>) -> Vec<ObservedLeg> {
     let mut legs = Vec::new();
     for member in view.fleet.others().filter(|member| member.is_of(Role::Ingestion)) {
-        let theirs = member.peer.streams.iter().filter(|report| streams.contains(&report.name));
+        let theirs = member.streams().iter().filter(|report| streams.contains(&report.name));
         legs.extend(theirs.flat_map(|report| legs_of(&member.peer.node, report)));
     }
     legs

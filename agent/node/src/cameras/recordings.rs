@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mtxfleet_leader::Member;
 use mtxfleet_wire::{Mono, Role, StreamName, WorkerId};
 
 use super::Cameras;
@@ -59,7 +60,7 @@ impl Cameras {
         let had: BTreeSet<StreamName> = of_drain.cloned().chain(known.cloned()).collect();
         let is_recorded =
             |stream: &StreamName| had.contains(stream) || view.server.stream(stream).is_some_and(|report| report.owned);
-        let streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
+        let streams = view.fleet.everyone().flat_map(Member::streams);
         let read = streams.filter(|report| !report.legs.is_empty() && is_recorded(&report.name));
         let reading = read.flat_map(|report| report.legs.iter().map(|leg| (leg.worker.clone(), report.name.clone())));
         self.recordings.see(view.now.mono, reading);

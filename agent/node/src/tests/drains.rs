@@ -254,3 +254,44 @@ fn a_rehearsal_names_those_who_watch_a_camera_of_this_node_at_others() {
     let Some(Ok(view)) = answer(&effects) else { panic!("{effects:?}") };
     assert_eq!(view.outlook.as_ref().map(|outlook| outlook.readers_elsewhere), Some(3));
 }
+
+/// An ingestion node drains; worker `w` has left `d` for the camera's next owner `b`, which then dies.
+fn after_the_next_owner_died_under_a_bridge() -> World {
+    let mut world = World::draining(Role::Ingestion);
+    let has = |name, role, legs: &[(&str, &str)]| Peer {
+        streams: [stream("cam1", role == Role::Ingestion, legs)].into(),
+        ..peer(name, role)
+    };
+    let pull = [SessionSample { query: "pull=d".to_owned(), ..worker_session("pull") }];
+    let mut pass = |seconds: u32, sessions: &[SessionSample], mut peers: Vec<Peer>| {
+        let silent: Vec<NodeId> = peers.iter().filter(|peer| !peer.alive).map(|peer| peer.node.clone()).collect();
+        for _ in 0..seconds {
+            for load in peers.iter_mut().filter(|peer| peer.alive).filter_map(|peer| peer.load.as_mut()) {
+                (load.sampled, load.suspects) = (world.now.wall, silent.clone());
+            }
+            world.after(1_000).apply(Event::Peers(peers.clone()));
+            world.look(sessions);
+        }
+        world.node.drain_view(world.now.mono).expect("it drains").waiting_for
+    };
+    let waits = pass(8, &pull, vec![has("b", Role::Ingestion, &[]), has("d", Role::Distribution, &[("w", "old")])]);
+    assert_eq!(waits, ["w on cam1 is moving to b"]);
+    let (b, d) = (has("b", Role::Ingestion, &[("w", "bridge")]), has("d", Role::Distribution, &[]));
+    let waits = pass(1, &pull, vec![b.clone(), d.clone()]);
+    assert!(waits.contains(&"w on cam1 reads at the next owner for now".to_owned()), "{waits:?}");
+    pass(10, &[], vec![Peer { alive: false, ..b }, has("c", Role::Ingestion, &[]), d]);
+    world
+}
+
+#[test]
+fn a_drain_does_not_wait_for_a_leg_at_a_dead_node() {
+    let world = after_the_next_owner_died_under_a_bridge();
+    let view = world.node.drain_view(world.now.mono).expect("it drains");
+    assert_eq!(view.waiting_for, ["MediaMTX is letting go of cam1"]);
+}
+
+#[test]
+fn a_worker_that_read_at_a_dead_node_is_away_and_may_need_the_recordings() {
+    let world = after_the_next_owner_died_under_a_bridge();
+    assert_eq!(world.node.observation(world.now).ingestion.map(|side| side.recording_readers), Some(1));
+}

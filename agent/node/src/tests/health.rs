@@ -54,6 +54,8 @@ fn a_stream_that_is_read_here_and_still_while_its_owner_has_it_flowing_is_an_ill
     };
     assert_eq!(still(&mut world, owner.clone()), [mtxfleet_wire::Ill::Streams]);
     assert_eq!(world.node.readiness(world.now).map_err(|reasons| reasons.len()), Err(1));
+    let dead = Peer { alive: false, ..owner.clone() };
+    assert_eq!(still(&mut world, dead), [], "its owner is dead, whatever it said last");
     let mut nowhere = owner;
     nowhere.streams = [StreamReport { flowing: false, ..stream("cam1", true, &[]) }].into();
     assert_eq!(still(&mut world, nowhere), [], "its camera is still, which is not this node's doing");

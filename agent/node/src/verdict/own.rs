@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mtxfleet_leader::Note;
+use mtxfleet_leader::{Member, Note};
 use mtxfleet_wire::{
     DrainView, Finding, HealthReport, Ill, LegEnd, LegOutcome, Mono, NodeState, Phase, Role, ServerHealth, StreamName,
     WorkerId,
@@ -76,7 +76,7 @@ impl Verdict {
             .extend(of.sizing.cloud.iter().filter_map(|cloud| refused_by_cloud(view.role(), cloud.growing.notes(now))));
         found.extend(told_of_paths(view, &self.silent_paths));
         let is_there = |name: &str| {
-            let mut streams = view.fleet.everyone().flat_map(|member| member.peer.streams.iter());
+            let mut streams = view.fleet.everyone().flat_map(Member::streams);
             streams.any(|stream| stream.owned && stream.ready && stream.name.as_str() == name)
         };
         found.extend(view.server.refused.findings(me, is_there));
@@ -126,7 +126,7 @@ fn silent_paths(
         return BTreeMap::new();
     }
     let delivers = |stream: &StreamName| {
-        let mut others = view.fleet.others().flat_map(|member| member.peer.streams.iter());
+        let mut others = view.fleet.others().flat_map(Member::streams);
         others.any(|report| report.owned && report.flowing && report.name == *stream)
     };
     let silent = view.server.paths.iter().filter(|path| path.is_pulled() && !path.available);

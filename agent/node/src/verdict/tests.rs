@@ -17,7 +17,7 @@ use crate::NodeSettings;
 use crate::cameras::CameraSettings;
 use crate::effect::Effect;
 use crate::event::{Event, Ticket, Via};
-use crate::server::sample::{FileWord, Open, OwnFile, ServerProblem, ServerSample, Takes};
+use crate::server::sample::{FileWord, Open, OwnFile, PathSample, ServerProblem, ServerSample, Takes};
 use crate::tests::{World, answer, id, peer, settings, stream, worker_session};
 
 /// Of what a node says of itself.
@@ -508,4 +508,20 @@ fn what_helps_is_said_for_the_second_node_of_a_machine_too() {
     let both = "on NAME: systemctl restart mtxfleet@distribution && systemctl restart mediamtx@distribution";
     assert_eq!(helps(&kinds::OTHER_FILE), both);
     assert_eq!(helps(&kinds::BALANCER_SILENT), kinds::BALANCER_SILENT.helps, "a machine has one");
+}
+
+#[test]
+fn a_camera_of_its_own_file_is_silent_though_a_dead_node_said_last_that_it_delivers_it() {
+    for alive in [true, false] {
+        let mut world = World::serving(Role::Ingestion);
+        let other = Peer { alive, streams: [stream("cam1", true, &[])].into(), ..peer("b", Role::Ingestion) };
+        world.apply(Event::Peers(vec![other]));
+        for _ in 0..25 {
+            let path = PathSample { name: "cam1".into(), source: "rtspSource".into(), ..PathSample::default() };
+            let at = world.after(1_000).now.mono;
+            world.apply(Event::Server(Ok(ServerSample { at, paths: vec![path], ..ServerSample::default() })));
+            world.apply(Event::Tick);
+        }
+        assert_eq!(told(&verdict(&world)).contains(&("camera_silent", vec!["cam1"])), !alive);
+    }
 }
