@@ -22,9 +22,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_wire::{
-    Bitrate, CamerasReport, Control, DecisionsReport, DrainReport, HealthReport, ImageId, Liveness, LoadReport,
-    MemberView, Mono, NodeFacts, NodeId, NodeState, Role, SettingsReport, StreamName, StreamReport, TermsReport,
-    UnixMillis,
+    Bitrate, CamerasReport, Control, DecisionsReport, DrainReport, HealthReport, ImageId, InstanceId, Liveness,
+    LoadReport, MemberView, Mono, NodeFacts, NodeId, NodeState, Role, SettingsReport, StreamName, StreamReport,
+    TermsReport, UnixMillis,
 };
 
 use crate::plan::Plan;
@@ -101,10 +101,22 @@ impl Member {
         Self { peer, liveness: Liveness::Alive, heard: true, silent_since: None, is_told: false, sampled_at: now }
     }
 
+    /// Neither suspected nor dead.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        self.liveness == Liveness::Alive
+    }
+
     /// False also for one that has not said what it is.
     #[must_use]
     pub fn is_of(&self, role: Role) -> bool {
         self.peer.facts.as_ref().is_some_and(|facts| facts.role == role)
+    }
+
+    /// Its machine, where a cloud started it.
+    #[must_use]
+    pub fn instance(&self) -> Option<&InstanceId> {
+        self.peer.facts.as_ref()?.instance.as_ref()
     }
 
     /// What its machine was started from, where its cloud says so.
@@ -134,14 +146,14 @@ impl Member {
     /// Left service before it fell silent, or was ended in its drain, before it could say that it is done.
     #[must_use]
     pub fn has_left(&self) -> bool {
-        self.is_in(NodeState::Offline) || self.is_in(NodeState::Draining) && self.liveness != Liveness::Alive
+        self.is_in(NodeState::Offline) || self.is_in(NodeState::Draining) && !self.is_alive()
     }
 
     /// In service, and its MediaMTX answers, as far as it said.
     #[must_use]
     pub fn serves(&self, role: Role) -> bool {
         let in_service = self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Active && load.is_well());
-        self.liveness == Liveness::Alive && self.is_of(role) && in_service
+        self.is_alive() && self.is_of(role) && in_service
     }
 
     /// Outbound bits per second it can take on; `None` when it did not say what it carries.
@@ -344,12 +356,12 @@ impl Fleet {
 
     /// Those of [`Fleet::others`] that are heard.
     pub fn others_alive(&self) -> impl Iterator<Item = &Member> {
-        self.others().filter(|member| member.liveness == Liveness::Alive)
+        self.others().filter(|member| member.is_alive())
     }
 
     /// Those of [`Fleet::everyone`] that are heard, as this node always is.
     pub fn everyone_alive(&self) -> impl Iterator<Item = &Member> {
-        self.everyone().filter(|member| member.liveness == Liveness::Alive)
+        self.everyone().filter(|member| member.is_alive())
     }
 
     /// Those of [`Fleet::everyone`] that have this role, alive or not.
@@ -389,34 +401,31 @@ impl Fleet {
     /// A claim whose bytes are growing wins, then that of the highest generation; clocks are never compared. What grew at a node that is
     /// suspected counts no more than what has just come to another one.
     #[must_use]
-    pub fn owners(&self) -> BTreeMap<StreamName, (NodeId, String)> {
+    pub fn owners(&self) -> BTreeMap<&StreamName, &Member> {
         self.best_claims(|member| member.liveness != Liveness::Dead)
     }
 
     /// The same with those that dead nodes had last and nobody else has: it may be that only the agent there is away.
     #[must_use]
-    pub fn last_owners(&self) -> BTreeMap<StreamName, (NodeId, String)> {
+    pub fn last_owners(&self) -> BTreeMap<&StreamName, &Member> {
         let mut owners = self.best_claims(|member| member.liveness == Liveness::Dead);
         owners.extend(self.owners());
         owners
     }
 
-    fn best_claims(&self, counts: impl Fn(&Member) -> bool) -> BTreeMap<StreamName, (NodeId, String)> {
-        let mut best: BTreeMap<&StreamName, (Claim<'_>, &str)> = BTreeMap::new();
-        for member in self.others().filter(|member| counts(member) && !member.is_in(NodeState::Offline)) {
-            let Some(facts) = member.peer.facts.as_ref().filter(|facts| facts.role == Role::Ingestion) else {
-                continue;
-            };
+    fn best_claims(&self, counts: impl Fn(&Member) -> bool) -> BTreeMap<&StreamName, &Member> {
+        let mut best: BTreeMap<&StreamName, (Claim<'_>, &Member)> = BTreeMap::new();
+        let may_own = |member: &&Member| member.is_of(Role::Ingestion) && !member.is_in(NodeState::Offline);
+        for member in self.others().filter(may_own).filter(|member| counts(member)) {
             for stream in member.peer.streams.iter().filter(|s| s.owned && s.ready) {
-                let (flows, lives) = (stream.flowing, member.liveness == Liveness::Alive);
+                let (flows, lives) = (stream.flowing, member.is_alive());
                 let rank = (flows && lives, flows || lives, stream.claim, &member.peer.node);
-                let known = best.entry(&stream.name).or_insert((rank, &facts.rtsp));
-                if rank > known.0 {
-                    *known = (rank, &facts.rtsp);
+                if best.get(&stream.name).is_none_or(|(known, _)| rank > *known) {
+                    best.insert(&stream.name, (rank, member));
                 }
             }
         }
-        best.into_iter().map(|(name, (rank, rtsp))| (name.clone(), (rank.3.clone(), rtsp.to_owned()))).collect()
+        best.into_iter().map(|(name, (_, member))| (name, member)).collect()
     }
 }
 

@@ -17,7 +17,7 @@ mod outgoing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mtxfleet_wire::{InstanceId, Liveness, Mono, NodeState, Role, ServerHealth, Token};
+use mtxfleet_wire::{InstanceId, Mono, NodeState, Role, ServerHealth, Token};
 
 use crate::calls::{Asker, Calls};
 use crate::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Group, Instance};
@@ -80,9 +80,9 @@ impl Seat {
         let load = member.peer.load.as_ref();
         let is_up = load.is_some_and(|load| load.state == NodeState::Active && load.server == ServerHealth::Up);
         Self {
-            instance: member.peer.facts.as_ref().and_then(|facts| facts.instance.clone()),
+            instance: member.instance().cloned(),
             counted,
-            serves: member.liveness == Liveness::Alive && is_up,
+            serves: member.is_alive() && is_up,
             has_readers: load.and_then(|load| Metric::Readers.of(load)).is_some_and(|readers| readers > 0.0),
             is_drained: member.is_in(NodeState::Offline),
         }

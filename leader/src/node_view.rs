@@ -49,7 +49,7 @@ impl<'a> Assessed<'a> {
 
     #[must_use]
     pub fn instance(&self) -> Option<&'a InstanceId> {
-        self.member.peer.facts.as_ref()?.instance.as_ref()
+        self.member.instance()
     }
 }
 

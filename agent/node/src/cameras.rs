@@ -116,8 +116,7 @@ impl Cameras {
     /// old file of MediaMTX.
     pub(super) fn is_withdrawn(&self, stream: &StreamName, me: &NodeId, fleet: &Fleet) -> bool {
         let target = self.placed.get(stream).filter(|target| *target != me);
-        let member = target.and_then(|target| fleet.get(target));
-        member.filter(|member| member.liveness == Liveness::Alive).is_some_and(|member| delivers(member, stream))
+        target.and_then(|target| fleet.get(target)).is_some_and(|member| member.is_alive() && delivers(member, stream))
     }
 
     /// Cameras pulled here that another node is to have and delivers.
@@ -334,8 +333,7 @@ impl Cameras {
     /// or since it says that it tries in vain.
     fn would_pull(&self, member: &Member, stream: &StreamName) -> bool {
         let tries = |report: &CamerasReport| report.unreachable.first.contains(stream);
-        member.liveness == Liveness::Alive
-            && (self.has_our_inventory(member) || member.peer.cameras.as_ref().is_some_and(tries))
+        member.is_alive() && (self.has_our_inventory(member) || member.peer.cameras.as_ref().is_some_and(tries))
     }
 
     /// What is pulled here and was not before, by who had it.
@@ -408,7 +406,7 @@ fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
     let fitness = |member: &Member| {
         let has_inventory = member.peer.cameras.as_ref().is_some_and(|cameras| cameras.inventory.is_some());
         match &member.peer.load {
-            _ if member.liveness != Liveness::Alive => Fitness::InDoubt,
+            _ if !member.is_alive() => Fitness::InDoubt,
             None => Fitness::InDoubt,
             Some(load) if load.state != NodeState::Active => Fitness::Out,
             // Its agent has just been started again, and MediaMTX beside it pulls on.
@@ -421,7 +419,7 @@ fn fitness(view: View<'_>) -> BTreeMap<NodeId, Fitness> {
 }
 
 fn delivers(member: &Member, stream: &StreamName) -> bool {
-    member.peer.streams.iter().any(|report| report.name == *stream && report.owned && report.ready && report.flowing)
+    member.peer.streams.iter().any(|report| report.name == *stream && report.is_delivered())
 }
 
 #[cfg(test)]

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
-    EventKind, HealthReport, Ill, InstanceId, Liveness, Mono, NodeState, Replaced, Role, ServerHealth, StreamName,
-    Subject,
+    EventKind, HealthReport, Ill, InstanceId, Mono, NodeState, Replaced, Role, ServerHealth, StreamName, Subject,
 };
 
 use super::View;
@@ -57,8 +56,7 @@ impl Health {
         if self.ills.see(now, self.signs(view), in_service, view.settings.health) {
             out.push(Effect::RestartServer);
         }
-        let is_alive = |member: &Member| member.liveness == Liveness::Alive;
-        self.ills.keep_peers(|peer| view.fleet.get(peer).is_some_and(is_alive));
+        self.ills.keep_peers(|peer| view.fleet.get(peer).is_some_and(Member::is_alive));
         let OthersMachines { replaced, ending } = machines;
         let report = HealthReport { replaced, ending, ..self.ills.report(now) };
         let before = std::mem::replace(&mut self.report, report);
@@ -125,7 +123,7 @@ impl Health {
         let now = view.now.mono;
         let own = self.ills.check_is_due(now).then(|| view.server.rtsp_at(&view.settings.own_rtsp));
         let peer = |member: &Member| {
-            let facts = member.peer.facts.as_ref().filter(|_| member.liveness == Liveness::Alive)?;
+            let facts = member.peer.facts.as_ref().filter(|_| member.is_alive())?;
             Some(PeerToCheck { node: member.peer.node.clone(), rtsp: facts.rtsp.clone(), http: facts.http.clone() })
         };
         let peers = if own.is_some() { view.fleet.others().filter_map(peer).collect() } else { Vec::new() };
@@ -151,7 +149,7 @@ impl Health {
             [Role::Ingestion, Role::Distribution].map(|role| (Subject::Cluster(role), serves(role))).to_vec();
         let mut streams: BTreeMap<&StreamName, bool> = BTreeMap::new();
         for member in view.fleet.everyone() {
-            let is_alive = member.liveness == Liveness::Alive;
+            let is_alive = member.is_alive();
             if let Some(load) = member.peer.load.as_ref().filter(|_| !member.has_left()) {
                 let up = is_alive && load.is_well();
                 seen.push((Subject::Node(member.peer.node.to_string()), up));

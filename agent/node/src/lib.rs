@@ -392,8 +392,7 @@ impl Node {
     /// Another node on this machine has not left service: whoever leaves last ends it.
     fn has_neighbour(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        let is_here = |member: &Member| member.peer.facts.as_ref().is_some_and(|facts| facts.instance.as_ref() == own);
-        own.is_some() && self.fleet.others().any(|member| is_here(member) && !member.has_left())
+        own.is_some() && self.fleet.others().any(|member| member.instance() == own && !member.has_left())
     }
 
     fn unarchived(&self) -> u32 {
@@ -402,7 +401,7 @@ impl Node {
 
     /// Of everybody, the dead ones' last words among them.
     fn health_reports(&self) -> impl Iterator<Item = &HealthReport> {
-        self.fleet.everyone().filter_map(|member| member.peer.load.as_ref()?.health.as_ref())
+        self.fleet.everyone().filter_map(Member::health)
     }
 
     /// Its machine ends unless somebody wants it kept, or ends it himself, or still serves there.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mtxfleet_leader::Member;
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::lifecycle::{Lifecycle, Standing};
 use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeState, UnixMillis};
@@ -92,16 +93,15 @@ impl Node {
     /// The others' machines, of those that are heard.
     #[must_use]
     pub fn live_instances(&self) -> BTreeSet<InstanceId> {
-        self.fleet.others_alive().filter_map(|member| member.peer.facts.as_ref()?.instance.clone()).collect()
+        self.fleet.others_alive().filter_map(Member::instance).cloned().collect()
     }
 
     /// Machines that other orchestrators had ended, also dead ones, but for those whose agents may live.
     #[must_use]
     pub fn replaced_instances(&self) -> BTreeSet<InstanceId> {
         let may_live = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
-        let spoken_for: BTreeSet<_> =
-            may_live.filter_map(|member| member.peer.facts.as_ref()?.instance.as_ref()).collect();
-        let reports = self.fleet.others().filter_map(|member| member.peer.load.as_ref()?.health.as_ref());
+        let spoken_for: BTreeSet<_> = may_live.filter_map(Member::instance).collect();
+        let reports = self.fleet.others().filter_map(Member::health);
         let replaced = reports.flat_map(|report| &report.replaced).map(|replaced| &replaced.instance);
         replaced.filter(|instance| !spoken_for.contains(instance)).cloned().collect()
     }

@@ -199,12 +199,13 @@ impl Publishing {
             return;
         }
         self.said.trusts.clone_from(trusts);
-        let owner = |(stream, (node, rtsp))| {
-            let Member { peer, liveness, .. } = view.fleet.get(&node)?;
+        let owner = |(stream, Member { peer, liveness, .. }): (&StreamName, &Member)| {
+            let facts = peer.facts.as_ref()?;
+            let (node, rtsp, rtsps) = (peer.node.clone(), facts.rtsp.clone(), facts.tls.rtsps.clone());
             let tls = peer.load.as_ref().is_some_and(|load| load.rtsp_tls);
-            let rtsps = peer.facts.as_ref()?.tls.rtsps.clone();
             let is_trusted = rtsps.as_ref().is_some_and(|rtsps| rtsps.fingerprint == *trusts);
-            Some((stream, StreamOwner { node, rtsp, tls, rtsps, is_trusted, dead: *liveness == Liveness::Dead }))
+            let dead = *liveness == Liveness::Dead;
+            Some((stream.clone(), StreamOwner { node, rtsp, tls, rtsps, is_trusted, dead }))
         };
         let owners = view.fleet.last_owners().into_iter().filter_map(owner).collect();
         if is_news(&mut self.said.owners, &owners) {

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use mtxfleet_leader::Member;
 use mtxfleet_wire::{
-    Concerned, EventKind, Finding, HealthView, Liveness, Mono, NodeFacts, NodeId, NodeState, Problem, Role, SCHEMA,
-    Severity, StreamName, UnixMillis,
+    Concerned, EventKind, Finding, HealthView, Mono, NodeFacts, NodeId, NodeState, Problem, Role, SCHEMA, Severity,
+    StreamName, UnixMillis,
 };
 
 use super::View;
@@ -93,7 +93,7 @@ impl Verdict {
             let least = SETTLED_AFTER + known.kind.lasts + now.mono.since(known.seen);
             view.fleet.others().any(|other| {
                 let started = other.peer.facts.as_ref().map(|facts| facts.started);
-                other.liveness == Liveness::Alive
+                other.is_alive()
                     && other.peer.node < view.settings.id
                     && started.is_none_or(|started| started <= known.since.1 || now.wall.since(started) >= least)
             })
@@ -109,7 +109,7 @@ impl Verdict {
         let is_settled = self.looked.is_some_and(|looked| looked.since(view.started) >= SETTLED_AFTER);
         let is_fine = problems.iter().all(|problem| problem.severity == Severity::Note);
         // For a minute its MediaMTX may be on its way up, and is no problem yet.
-        let health = view.fleet.me().peer.load.as_ref().and_then(|load| load.health.as_ref());
+        let health = view.fleet.me().health();
         let is_heard = view.state == NodeState::Offline || !health.is_some_and(|health| health.starting);
         let well = is_settled && is_fine && is_heard;
         HealthView {

@@ -301,6 +301,14 @@ pub struct StreamReport {
     pub bitrate: Option<Bitrate>,
 }
 
+impl StreamReport {
+    /// Its node has it from its camera, and pictures come.
+    #[must_use]
+    pub const fn is_delivered(&self) -> bool {
+        self.owned && self.ready && self.flowing
+    }
+}
+
 /// One connection of a worker, as the agent sees it on its node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -160,16 +160,16 @@ fn the_claim_whose_bytes_grow_owns_the_stream_then_the_one_of_the_later_generati
     let old_but_flowing = owning(peer("a", Role::Ingestion), "cam1", true, 1);
     let new_but_still = owning(peer("b", Role::Ingestion), "cam1", false, 9);
     fleet.update(at(0), vec![old_but_flowing.clone(), new_but_still]);
-    assert_eq!(fleet.owners()[&cam].0, id("a"));
+    assert_eq!(fleet.owners()[&cam].peer.node, id("a"));
     let new_and_flowing = owning(peer("b", Role::Ingestion), "cam1", true, 9);
     fleet.update(at(1), vec![old_but_flowing.clone(), new_and_flowing.clone()]);
-    assert_eq!(fleet.owners()[&cam].0, id("b"));
+    assert_eq!(fleet.owners()[&cam].peer.node, id("b"));
     fleet.update(at(2), vec![old_but_flowing.clone(), Peer { alive: false, ..new_and_flowing }]);
-    assert_eq!(fleet.owners()[&cam].0, id("a"), "a claim of a suspect comes after one of a live node");
+    assert_eq!(fleet.owners()[&cam].peer.node, id("a"), "a claim of a suspect comes after one of a live node");
     for (claim, owner) in [(2, "b"), (0, "a")] {
         let just_come = owning(peer("b", Role::Ingestion), "cam1", false, claim);
         fleet.update(at(3), vec![Peer { alive: false, ..old_but_flowing.clone() }, just_come]);
-        assert_eq!(fleet.owners()[&cam].0, id(owner), "of a node that crashed the camera has gone to the next");
+        assert_eq!(fleet.owners()[&cam].peer.node, id(owner), "of a node that crashed the camera has gone to the next");
     }
 }
 
@@ -180,9 +180,9 @@ fn what_a_dead_node_had_may_still_be_there_until_somebody_else_has_it() {
     let silent = || vec![Peer { alive: false, ..owning(peer("a", Role::Ingestion), "cam1", true, 1) }];
     fleet.update(at(0), vec![owning(peer("a", Role::Ingestion), "cam1", true, 1)]);
     (200..=10_000).step_by(200).for_each(|millis| _ = fleet.update(at(millis), silent()));
-    assert_eq!((fleet.owners().get(&cam), &fleet.last_owners()[&cam].0), (None, &id("a")));
+    assert_eq!((fleet.owners().get(&cam), &fleet.last_owners()[&cam].peer.node), (None, &id("a")));
     fleet.update(at(10_200), [silent(), vec![owning(peer("b", Role::Ingestion), "cam1", false, 0)]].concat());
-    assert_eq!(fleet.last_owners()[&cam].0, id("b"));
+    assert_eq!(fleet.last_owners()[&cam].peer.node, id("b"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ pub mod replacement;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mtxfleet_wire::{Liveness, LoadReport, NodeId};
+use mtxfleet_wire::{LoadReport, NodeId};
 
 use crate::Member;
 
@@ -27,7 +27,7 @@ pub const fn looks_split(dead: usize, of: usize) -> bool {
 /// is broken, and no server.
 #[must_use]
 pub fn cut_off<'a>(members: impl Iterator<Item = &'a Member>) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
-    let alive = members.filter(|member| member.liveness == Liveness::Alive);
+    let alive = members.filter(|member| member.is_alive());
     let alive: Vec<(&NodeId, &LoadReport)> =
         alive.filter_map(|member| Some((&member.peer.node, member.peer.load.as_ref()?))).collect();
     let is_well = |id: &NodeId| alive.iter().any(|(node, load)| *node == id && load.is_well());

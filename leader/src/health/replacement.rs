@@ -174,8 +174,7 @@ impl Replacer {
     /// Takes note of which machines are to be kept. To be called all the time, as [`Replacer::heed`].
     pub fn note_kept<'a>(&mut self, members: impl Iterator<Item = &'a Member>) {
         for member in members {
-            let instance = member.peer.facts.as_ref().and_then(|facts| facts.instance.as_ref());
-            let (Some(instance), Some(load)) = (instance, &member.peer.load) else { continue };
+            let (Some(instance), Some(load)) = (member.instance(), &member.peer.load) else { continue };
             if !load.protected {
                 self.kept.remove(instance);
             } else if !self.kept.contains(instance) {
@@ -385,7 +384,7 @@ fn without_known_instance<'a>(mine: &[Assessed<'a>], group: &Group) -> Vec<&'a N
 /// A node that is offline was drained, and ends itself, unless it asks to be replaced: that stands after its death.
 fn ails(seen: &Assessed<'_>) -> Option<ReplaceReason> {
     let drained = seen.member.is_in(NodeState::Offline);
-    let hopeless = seen.load().and_then(|load| load.health.as_ref()).filter(|health| health.hopeless);
+    let hopeless = seen.member.health().filter(|health| health.hopeless);
     let node = seen.node().clone();
     match seen.liveness {
         Liveness::Dead if !drained || hopeless.is_some() => Some(ReplaceReason::Dead { node }),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{CameraFault, Liveness, Mono, Named, NodeState, StreamName, StreamReport};
+use mtxfleet_wire::{CameraFault, Mono, Named, NodeState, StreamName, StreamReport};
 
 use super::asking::{AGAIN_AFTER, AT_ONCE, CameraState};
 use super::{Cameras, View};
@@ -342,7 +342,7 @@ impl Cameras {
         }
         let is_first = |login: &String| {
             let node = firsts.get(login).and_then(|first| placed.get(*first));
-            let is_other = |member: &Member| member.peer.node != view.settings.id && member.liveness == Liveness::Alive;
+            let is_other = |member: &Member| member.peer.node != view.settings.id && member.is_alive();
             !node.and_then(|node| view.fleet.get(node)).is_some_and(is_other)
         };
         let may_ask = |stream: &StreamName, waited: Duration| {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{Liveness, NodeId, StreamName, rendezvous_score};
+use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
 use super::Cameras;
 use crate::View;
@@ -24,7 +24,7 @@ impl Cameras {
             return;
         }
         // Not those of a node that drains: it looks for who is to have them.
-        let alive = others().filter(|member| member.liveness == Liveness::Alive);
+        let alive = others().filter(|member| member.is_alive());
         let streams = alive.flat_map(|member| member.peer.streams.iter());
         let delivered: BTreeSet<&StreamName> =
             streams.filter(|stream| stream.owned && stream.ready).map(|stream| &stream.name).collect();

@@ -38,8 +38,9 @@ impl Cameras {
         let mut owners = BTreeMap::new();
         for member in view.fleet.others_serving(Role::Ingestion) {
             let Some(facts) = &member.peer.facts else { continue };
-            let delivers = |report: &&StreamReport| report.owned && report.ready && report.flowing;
-            for report in member.peer.streams.iter().filter(delivers).filter(|report| streams.contains(&report.name)) {
+            for report in
+                member.streams().iter().filter(|report| report.is_delivered() && streams.contains(&report.name))
+            {
                 let is_placed = self.is_placed_at(&report.name, &member.peer.node);
                 if is_placed || !owners.contains_key(&report.name) {
                     let (node, rtsp) = (member.peer.node.clone(), facts.rtsp.clone());

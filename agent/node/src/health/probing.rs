@@ -110,7 +110,7 @@ fn hears_owner(fleet: &Fleet) -> bool {
 
 fn flowing_at_owners(fleet: &Fleet) -> Vec<StreamName> {
     let flowing = |member: &Member| {
-        let streams = member.peer.streams.iter().filter(|stream| stream.owned && stream.ready && stream.flowing);
+        let streams = member.peer.streams.iter().filter(|stream| stream.is_delivered());
         streams.map(|stream| stream.name.clone()).take(TRIED).enumerate().collect::<Vec<_>>()
     };
     // The first of each owner, then the second of each.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_drain::Polls;
 use mtxfleet_leader::Member;
-use mtxfleet_wire::{Bitrate, Liveness, Mono, NodeState, Role, ServerHealth};
+use mtxfleet_wire::{Bitrate, Mono, NodeState, Role, ServerHealth};
 
 use crate::View;
 use crate::effect::BalancerWord;
@@ -210,7 +210,7 @@ impl Balancers {
 fn is_unseen_as_most_are(view: View<'_>) -> bool {
     let is_odd = |member: &&Member| {
         let server = member.peer.load.as_ref().map(|load| &load.server);
-        member.liveness == Liveness::Alive && matches!(server, Some(ServerHealth::Odd(_)))
+        member.is_alive() && matches!(server, Some(ServerHealth::Odd(_)))
     };
     let odd = view.fleet.everyone_of(view.role()).filter(is_odd).count();
     matches!(view.server.health, ServerHealth::Odd(_)) && view.fleet.others_serving(view.role()).count() <= odd

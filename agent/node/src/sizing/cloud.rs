@@ -202,6 +202,5 @@ fn mandate(now: Mono, duty: &Duty) -> Option<Mandate> {
 
 /// Of all nodes of this role that gossip knows, in whatever state.
 fn known_instances(view: View<'_>) -> BTreeSet<InstanceId> {
-    let of_role = view.fleet.everyone_of(view.role());
-    of_role.filter_map(|member| member.peer.facts.as_ref()?.instance.clone()).collect()
+    view.fleet.everyone_of(view.role()).filter_map(Member::instance).cloned().collect()
 }

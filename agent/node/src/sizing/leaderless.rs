@@ -175,7 +175,7 @@ impl LeaderlessRole {
         let is_lost = self.is_lost || of_role().any(|member| is_missed(member) && led(member));
         self.is_lost = is_lost && !of_role().any(leads);
         let own = || fleet.everyone().filter(|member| !member.is_of(self.role) && !member.has_left());
-        let silent = own().filter(|member| member.liveness != Liveness::Alive).count();
+        let silent = own().filter(|member| !member.is_alive()).count();
         let is_split = silent > 0 && silent * 2 >= own().count();
         self.is_split = self.is_lost && (self.is_split || is_split);
         self.is_lost

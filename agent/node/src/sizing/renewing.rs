@@ -30,9 +30,8 @@ impl Sizing {
 
 impl<'a> Renewing<'a> {
     fn new(order: Option<&Renewal>, view: View<'a>) -> Self {
-        let is_launched = |member: &&Member| member.peer.facts.as_ref().is_some_and(|facts| facts.instance.is_some());
-        let of_role = view.fleet.everyone_of(view.role());
-        let there: Vec<&Member> = of_role.filter(is_launched).filter(|it| it.liveness != Liveness::Dead).collect();
+        let launched = view.fleet.everyone_of(view.role()).filter(|member| member.instance().is_some());
+        let there: Vec<&Member> = launched.filter(|member| member.liveness != Liveness::Dead).collect();
         let is_of_old_image = |member: &Member| Some(order?.old_images.as_ref()?.contains(member.image()?));
         let others_come = there.iter().any(|member| is_of_old_image(member) == Some(false));
         let mut renewing = Self::default();

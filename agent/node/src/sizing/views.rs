@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mtxfleet_leader::election::Duty;
 use mtxfleet_leader::plan::Plan;
 use mtxfleet_leader::{Fleet, Member};
-use mtxfleet_wire::{DecisionView, Liveness, NodeId, OrchestratorView, PlanView, PlannedDrain, Role, StandingView};
+use mtxfleet_wire::{DecisionView, NodeId, OrchestratorView, PlanView, PlannedDrain, Role, StandingView};
 
 use super::Sizing;
 use crate::View;
@@ -86,7 +86,7 @@ impl Sizing {
 
 /// Who holds the lease of `role`, as live nodes of that role say.
 fn heard_leader(view: View<'_>, role: Role) -> Leader {
-    let of_role = |member: &&Member| member.is_of(role) && member.liveness == Liveness::Alive;
+    let of_role = |member: &&Member| member.is_of(role) && member.is_alive();
     let leases = view.fleet.others().filter(of_role).filter_map(|member| member.peer.terms.as_ref()?.lease.as_ref());
     let latest = leases.max_by_key(|lease| lease.token.epoch)?;
     Some((latest.node.clone(), Some(latest.token.epoch)))

@@ -45,7 +45,7 @@ pub fn all(view: View<'_>, of: Told<'_>) -> Found {
             (Liveness::Dead, _) if member.is_missed() => finds.add(&kinds::NODE_DEAD, &member.peer.node, ""),
             (Liveness::Dead, _) => {}
         }
-        if let Some(cameras) = member.peer.cameras.as_ref().filter(|_| member.liveness == Liveness::Alive) {
+        if let Some(cameras) = member.peer.cameras.as_ref().filter(|_| member.is_alive()) {
             of_cameras(member, cameras, &mut finds);
         }
     }
@@ -129,7 +129,7 @@ fn roles(view: View<'_>, of: Told<'_>, finds: &mut Finds) {
         // Of a fleet that has no such nodes nobody expects them.
         if members().next().is_some() && !members().any(|member| member.serves(role)) {
             let is_drained = |member: &&Member| {
-                let is_in = |state| member.liveness == Liveness::Alive && member.is_in(state);
+                let is_in = |state| member.is_alive() && member.is_in(state);
                 is_in(NodeState::Draining) || is_in(NodeState::Offline)
             };
             let drained: Vec<&str> = members().filter(is_drained).map(|member| member.peer.node.as_str()).collect();
@@ -162,7 +162,7 @@ fn unreachable(view: View<'_>, finds: &mut Finds) {
 fn balancers(view: View<'_>, finds: &mut Finds) {
     let polled = |member: &Member| {
         let load = member.peer.load.as_ref().filter(|load| load.state == NodeState::Active)?;
-        load.balancers.filter(|_| member.liveness == Liveness::Alive)
+        load.balancers.filter(|_| member.is_alive())
     };
     for role in [Role::Ingestion, Role::Distribution] {
         let members = || view.fleet.everyone_of(role);
