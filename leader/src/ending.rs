@@ -10,6 +10,7 @@ use mtxfleet_wire::{InstanceId, Mono, Role};
 
 use crate::calls::{Asker, Calls};
 use crate::cloud::{CloudAnswer, CloudAsk, CloudCall, CloudError};
+use crate::memory::back_off;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
@@ -68,7 +69,7 @@ impl Ending {
             (self.accepted, self.next) = (true, now + STILL_HERE);
             return None;
         };
-        self.next = now + (FIRST_PAUSE * 2_u32.pow(self.failures.min(10))).min(LONGEST_PAUSE);
+        self.next = now + back_off(FIRST_PAUSE, LONGEST_PAUSE, self.failures);
         self.failures = self.failures.saturating_add(1);
         let CloudError::Refused(why) = error else { return None };
         self.accepted = false;

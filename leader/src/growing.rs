@@ -22,6 +22,7 @@ use mtxfleet_wire::{InstanceId, Mono, NodeState, Role, ServerHealth, Token};
 use crate::calls::{Asker, Calls};
 use crate::cloud::{CALL_WITHIN, CloudAnswer, CloudAsk, CloudCall, CloudError, Group, Instance};
 use crate::engine::Metric;
+use crate::memory::{back_off, since_when};
 use crate::term_check::{Clearance, FencedAnswer, TermCheck};
 use crate::{Member, Note};
 pub use launches::LaunchTimes;
@@ -178,13 +179,12 @@ impl Growing {
     /// What the decision just made wants; `None` while nothing may be done (a pause, a trial run). It is to be given anew
     /// with every decision, and is forgotten soon after the last one.
     pub fn aim(&mut self, goal: Option<Goal>) {
-        if let (Some(_), Some(goal)) = (&self.listed, &goal) {
-            self.launches.look(goal.decided, &goal.seats);
-        }
         if let Some(goal) = &goal {
+            if self.listed.is_some() {
+                self.launches.look(goal.decided, &goal.seats);
+            }
             let drained = goal.seats.iter().filter(|seat| seat.is_drained).filter_map(|seat| seat.instance.clone());
-            let since = |id: &InstanceId| self.drained.get(id).copied().unwrap_or(goal.decided);
-            self.drained = drained.map(|id| (since(&id), id)).map(|(since, id)| (id, since)).collect();
+            self.drained = since_when(&self.drained, goal.decided, drained);
         }
         self.goal = goal;
     }
@@ -426,20 +426,14 @@ impl Growing {
 
     fn not_listed(&mut self, now: Mono, error: CloudError) {
         self.problem = Some(Note::CloudFailed(error));
-        self.next_listing = now + pause(self.listing_failures);
+        self.next_listing = now + back_off(FIRST_PAUSE, LONGEST_PAUSE, self.listing_failures);
         self.listing_failures = self.listing_failures.saturating_add(1);
     }
 }
 
 fn pause_after(error: &CloudError, failures: u32) -> Duration {
-    match error {
-        CloudError::Refused(_) => AFTER_REFUSAL.max(pause(failures)),
-        _ => pause(failures),
-    }
-}
-
-fn pause(failures: u32) -> Duration {
-    (FIRST_PAUSE * 2_u32.pow(failures.min(10))).min(LONGEST_PAUSE)
+    let pause = back_off(FIRST_PAUSE, LONGEST_PAUSE, failures);
+    if matches!(error, CloudError::Refused(_)) { pause.max(AFTER_REFUSAL) } else { pause }
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ mod note;
 mod own_report;
 pub mod term_check;
 
+pub mod memory;
 pub mod random;
 pub mod simulation;
 

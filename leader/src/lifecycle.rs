@@ -14,6 +14,7 @@ use std::time::Duration;
 use mtxfleet_wire::{Mono, NodeState, UnixMillis};
 
 use crate::cloud::{CALL_WITHIN, CloudError};
+use crate::memory::back_off;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
@@ -155,7 +156,7 @@ impl Lifecycle {
                 self.launched |= ask.hook == Hook::Launch;
                 STILL_HERE
             }
-            Err(_) => (Duration::from_secs(1) * 2_u32.pow(self.failures.min(10))).min(LONGEST_PAUSE),
+            Err(_) => back_off(Duration::from_secs(1), LONGEST_PAUSE, self.failures),
         };
         self.failures = if answer.is_err() { self.failures.saturating_add(1) } else { 0 };
         self.next = now + pause;

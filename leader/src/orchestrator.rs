@@ -14,6 +14,7 @@ use mtxfleet_wire::{Mono, NodeId, Role, Token, UnixMillis};
 use crate::engine::victim::{self, VictimReason};
 use crate::engine::{Condition, Decision, Engine, NodeView, Outcome, Policy, PolicyError, Reason, Snapshot};
 use crate::health::DOUBTED_FOR;
+use crate::memory::since_when;
 use crate::node_view::{self, Assessed};
 use crate::plan::{Plan, PlanId};
 use crate::plan_checker::{self, Given};
@@ -224,9 +225,8 @@ impl Orchestrator {
 
     /// Notes since when who is ill, or silent.
     fn doubt(&mut self, now: Mono, nodes: &[NodeView]) {
-        let before = std::mem::take(&mut self.ill_since);
-        let ill = nodes.iter().filter(|node| node.condition == Condition::Unhealthy).map(|node| &node.node);
-        self.ill_since = ill.map(|node| (node.clone(), before.get(node).copied().unwrap_or(now))).collect();
+        let ill = nodes.iter().filter(|node| node.condition == Condition::Unhealthy).map(|node| node.node.clone());
+        self.ill_since = since_when(&self.ill_since, now, ill);
         self.decided = now;
     }
 

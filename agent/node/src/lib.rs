@@ -23,7 +23,6 @@ pub mod event;
 pub mod health;
 pub mod inventory;
 mod machine;
-mod memory;
 mod outbox;
 pub mod publishing;
 pub mod server;
@@ -35,7 +34,7 @@ mod view;
 use mtxfleet_drain::{Archived, Drain, Observation};
 use mtxfleet_leader::ending::WhenDrained;
 use mtxfleet_leader::fleet_view::Change;
-use mtxfleet_leader::{Fleet, Member, OwnReport, Peer};
+use mtxfleet_leader::{Fleet, Member, OwnReport, Peer, memory};
 use mtxfleet_wire::{
     EventKind, HealthReport, Mono, NodeState, Role, ServerHealth, StreamName, UnixMillis, WorkerReport,
 };

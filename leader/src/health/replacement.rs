@@ -28,6 +28,7 @@ use mtxfleet_wire::{Ill, InstanceId, Liveness, Mono, NodeId, NodeState, Replaced
 
 use super::looks_split;
 use crate::cloud::{Group, Instance, InstanceState};
+use crate::memory::since_when;
 use crate::{Assessed, Member, Note};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -294,12 +295,8 @@ impl Replacer {
 
     /// Keeps those that were wanted for long enough.
     fn settle(&mut self, now: Mono, wanted: &mut Vec<(Target, ReplaceReason)>) {
-        let names: BTreeSet<String> = wanted.iter().map(|(target, _)| target.name()).collect();
-        self.since.retain(|name, _| names.contains(name));
-        wanted.retain(|(target, _)| {
-            let since = *self.since.entry(target.name()).or_insert(now);
-            now.since(since) >= self.settings.settle
-        });
+        self.since = since_when(&self.since, now, wanted.iter().map(|(target, _)| target.name()));
+        wanted.retain(|(target, _)| now.since(self.since[&target.name()]) >= self.settings.settle);
     }
 
     /// `unheard`: instances that nobody speaks for.

@@ -1,4 +1,5 @@
-//! Three things that many parts remember: what they said last, when they did something last, and since when something is so.
+//! What many parts remember, here and in the node: what they said last, when they did something last, since when something is so,
+//! and how often it failed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,4 +31,10 @@ pub fn since_when<K: Ord>(before: &BTreeMap<K, Mono>, now: Mono, there: impl Ite
         (key, since)
     };
     there.map(with_time).collect()
+}
+
+/// The pause after a failure: `first`, doubled for each of the `failures` before it, up to `longest`.
+#[must_use]
+pub fn back_off(first: Duration, longest: Duration, failures: u32) -> Duration {
+    (first * 2_u32.pow(failures.min(10))).min(longest)
 }
