@@ -7,6 +7,7 @@ use mtxfleet_wire::{ImageId, InstanceId, NodeId, Role};
 use crate::cloud::CloudError;
 use crate::health::replacement::{Postponed, ReplaceReason};
 
+// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Note {
     #[error("{0}")]

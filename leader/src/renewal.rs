@@ -40,6 +40,7 @@ pub(crate) fn step(nodes: &[NodeView], decision: &Decision, from: Option<u32>, m
     };
     if is_there {
         let may_go: Vec<NodeView> = nodes.iter().filter(|node| is_old(node)).cloned().collect();
+        // Each of these serves and is outdated, so the reason that comes with it is that it is to be replaced.
         if let Some((node, why)) = victim::choose(&may_go, 1).pop() {
             return Some(Step::Drain { node, why });
         }

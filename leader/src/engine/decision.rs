@@ -42,6 +42,7 @@ impl fmt::Display for Rule {
 }
 
 /// One line of the answer to "why?", or to "why not?".
+// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reason {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Condition, NodeView};
 
 /// Why this node, and no other.
+// No error: `thiserror` is here for `Display`, so that the words stand beside their variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum VictimReason {
