@@ -193,8 +193,8 @@ pub fn run_from(start: u32, trace: &Trace, world: &World, rule: &mut dyn Rule) -
         draining.truncate(draining.len() - cancel as usize);
         serving += cancel;
         outcome.cancelled += cancel;
-        let room = world.max.saturating_sub(serving + launching.len() as u32);
-        let launch = wish.launch.min(room);
+        let below_max = world.max.saturating_sub(serving + launching.len() as u32);
+        let launch = wish.launch.min(below_max);
         launching.extend((0..launch).map(|_| now + world.lead));
         outcome.launches += launch;
         let stop = wish.drain.min(launching.len() as u32);

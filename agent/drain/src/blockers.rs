@@ -65,7 +65,7 @@ pub enum Blocker {
     PullsHere { stream: StreamName, node: NodeId },
     /// Nobody reads the camera here any more; MediaMTX is to let go of it.
     #[error("MediaMTX is letting go of {stream}")]
-    LettingGo { stream: StreamName },
+    Releasing { stream: StreamName },
     /// The camera is disconnected, and not seen to publish elsewhere yet.
     #[error("camera {stream} was disconnected {:.1} s ago and is not seen elsewhere yet", seconds(*.for_ms))]
     CameraAway { stream: StreamName, for_ms: u64 },

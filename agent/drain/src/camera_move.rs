@@ -97,7 +97,7 @@ impl CameraMove {
         self.drain.note_cameras(seen.now, side);
         // Its owner went again after the last reader had left: there may be readers once more.
         for camera in self.drain.cameras.values_mut().filter(|camera| camera.live.owner_seen.is_none()) {
-            camera.let_go = false;
+            camera.released = false;
         }
         self.drain.note_legs(&seen, &mut actions);
         self.drain.note_readers(&seen);
@@ -142,8 +142,8 @@ impl CameraMove {
 
     /// Whether MediaMTX here may let go of a camera: nobody who can be told reads it here any more.
     #[must_use]
-    pub fn may_let_go(&self, stream: &StreamName) -> bool {
-        self.moving.contains_key(stream) && self.drain.may_let_go(stream)
+    pub fn is_released(&self, stream: &StreamName) -> bool {
+        self.moving.contains_key(stream) && self.drain.is_released(stream)
     }
 
     /// As [`Drain::worker_reported`].

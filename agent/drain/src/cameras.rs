@@ -17,7 +17,8 @@ pub(crate) struct CameraProgress {
     pub(crate) source: CameraSource,
     pub(crate) end: CameraEnd,
     /// Pulled: nobody reads it here any more, and MediaMTX may let go of it.
-    pub(crate) let_go: bool,
+    #[serde(rename = "let_go")]
+    pub(crate) released: bool,
     /// Pushed: when it was disconnected.
     pub(crate) disconnected: Option<UnixMillis>,
     pub(crate) away_ms: Option<u64>,
@@ -50,7 +51,7 @@ impl CameraProgress {
         Self {
             source,
             end: CameraEnd::Here,
-            let_go: false,
+            released: false,
             disconnected: None,
             away_ms: None,
             worker_misses_ms: None,
@@ -83,14 +84,14 @@ impl CameraProgress {
 impl Drain {
     /// Streams that MediaMTX here must not have any more, though they may be configured.
     #[must_use]
-    pub fn let_go(&self) -> Vec<StreamName> {
-        self.cameras.iter().filter(|(_, camera)| camera.let_go).map(|(stream, _)| stream.clone()).collect()
+    pub fn released(&self) -> Vec<StreamName> {
+        self.cameras.iter().filter(|(_, camera)| camera.released).map(|(stream, _)| stream.clone()).collect()
     }
 
     /// Whether MediaMTX here may let go of a camera's stream: nobody who can be told reads it here.
     #[must_use]
-    pub fn may_let_go(&self, stream: &StreamName) -> bool {
-        self.cameras.get(stream).is_some_and(|camera| camera.let_go)
+    pub fn is_released(&self, stream: &StreamName) -> bool {
+        self.cameras.get(stream).is_some_and(|camera| camera.released)
     }
 
     /// Whether this node still claims the stream as its own: not once another has it, nor from a moment before its
@@ -100,7 +101,7 @@ impl Drain {
         let withdrawn = |camera: &CameraProgress| {
             camera.live.owner_seen.is_some()
                 || camera.live.withdrawn.is_some()
-                || camera.let_go
+                || camera.released
                 || camera.disconnected.is_some()
         };
         !self.cameras.get(stream).is_some_and(withdrawn)

@@ -269,14 +269,14 @@ impl Drain {
         let mut legs: Vec<(bool, &StreamName, &LegId)> =
             here.map(|(id, leg)| (!leg.asked || leg.failed.is_some(), &leg.stream, id)).collect();
         legs.sort_unstable();
-        let (mut moving, mut streams, mut room) = (Vec::new(), BTreeSet::new(), TOLD);
+        let (mut moving, mut streams, mut bytes_left) = (Vec::new(), BTreeSet::new(), TOLD);
         for (stays, stream, id) in legs {
             // In JSON: `"ID",` and `"STREAM":[254,253,252],`, and `"STREAM",` once more where its camera publishes.
             let of_leg = if stays { 0 } else { id.as_str().len() + 3 };
             let names = 1 + usize::from(publishes(stream));
             let of_stream = if streams.contains(stream) { 0 } else { names * (stream.as_str().len() + 3) + 14 };
-            let Some(left) = room.checked_sub(of_leg + of_stream) else { continue };
-            room = left;
+            let Some(left) = bytes_left.checked_sub(of_leg + of_stream) else { continue };
+            bytes_left = left;
             streams.insert(stream);
             if !stays {
                 moving.push(id.clone());
@@ -290,14 +290,14 @@ impl Drain {
     pub fn report(&self) -> DrainReport {
         let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::is_cut_first);
         let (moving, streams) = self.told(publishes);
-        let (mut nodes, mut room): (Vec<NodeId>, _) = (Vec::new(), TOLD_OF_NODES);
+        let (mut nodes, mut bytes_left): (Vec<NodeId>, _) = (Vec::new(), TOLD_OF_NODES);
         // A worker of a stream whose nodes have no room goes to one of those told, or through the load balancer.
         let mut index = |node: &NodeId| -> Option<u8> {
             if let Some(at) = nodes.iter().position(|known| known == node) {
                 return u8::try_from(at).ok();
             }
             let at = u8::try_from(nodes.len()).ok()?;
-            room = room.checked_sub(node.as_str().len() + 3)?;
+            bytes_left = bytes_left.checked_sub(node.as_str().len() + 3)?;
             nodes.push(node.clone());
             Some(at)
         };
@@ -383,7 +383,7 @@ impl Drain {
 
     fn has_sent_on(&self, stream: &str) -> bool {
         let camera = stream.parse().ok().and_then(|stream: StreamName| self.cameras.get(&stream));
-        camera.is_some_and(|camera| camera.let_go || camera.disconnected.is_some())
+        camera.is_some_and(|camera| camera.released || camera.disconnected.is_some())
     }
 
     pub(crate) fn record(&self, wall: UnixMillis, outcome: DrainOutcome) -> DrainRecord {

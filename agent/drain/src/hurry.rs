@@ -15,7 +15,7 @@ const GRACES: Duration = Duration::from_secs(4);
 /// over `viewer_cut`.
 const DISCONNECTS_PER_SECOND: f64 = 500.0;
 /// What no deadline ends is waited for until so long before the machine is gone: the record is written then.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const RECORD_MARGIN: Duration = Duration::from_secs(5);
 
 impl Drain {
     /// The machine is gone in `left`. What fits stays as it is, and no deadline grows.
@@ -37,11 +37,11 @@ impl Drain {
 
     /// When what takes `rest` has to begin; `None`: there is time.
     pub(crate) fn latest(&self, rest: Duration) -> Option<Mono> {
-        self.live.gone.map(|gone| Mono(gone.0.saturating_sub(rest + GRACES + LAST_WORDS)))
+        self.live.gone.map(|gone| Mono(gone.0.saturating_sub(rest + GRACES + RECORD_MARGIN)))
     }
 
     pub(crate) fn is_out_of_time(&self, now: Mono) -> bool {
-        self.live.gone.is_some_and(|gone| now + LAST_WORDS >= gone)
+        self.live.gone.is_some_and(|gone| now + RECORD_MARGIN >= gone)
     }
 }
 

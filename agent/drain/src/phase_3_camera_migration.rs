@@ -65,9 +65,9 @@ pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, 
     let is_late = drain.without_progress(seen.now) >= drain.settings.camera_deadline;
     let may_stay = drain.order.plan.is_some();
     if is_late && may_stay {
-        let homeless: Vec<Blocker> = homeless(drain, side).into_iter().chain(lost(drain)).collect();
-        if !homeless.is_empty() {
-            return Step::GiveUp(homeless);
+        let without_next_owner: Vec<Blocker> = without_next_owner(drain, side).into_iter().chain(lost(drain)).collect();
+        if !without_next_owner.is_empty() {
+            return Step::GiveUp(without_next_owner);
         }
     }
     let blockers =
@@ -86,10 +86,10 @@ fn lost(drain: &Drain) -> Option<Blocker> {
 }
 
 /// Cameras that deliver here and at no other node.
-fn homeless(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
+fn without_next_owner(drain: &Drain, side: &IngestionSide) -> Vec<Blocker> {
     let has_owner = |stream| drain.cameras.get(stream).is_some_and(|camera| camera.live.owner_seen.is_some());
-    let homeless = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
-    homeless.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
+    let without_next_owner = side.cameras.iter().filter(|camera| camera.available && !has_owner(&camera.stream));
+    without_next_owner.map(|camera| Blocker::NoNextOwner { stream: camera.stream.clone() }).collect()
 }
 
 /// Within the deadline.
@@ -154,11 +154,11 @@ impl Orders {
         let silent_since = (!camera.available).then(|| progress.live.silent_since.unwrap_or(seen.now));
         progress.live.silent_since = silent_since;
         // Taken back where its owner went before MediaMTX has let go: nobody else delivers it.
-        progress.let_go &= progress.live.owner_seen.is_some();
+        progress.released &= progress.live.owner_seen.is_some();
         // Nobody reads it here, or nobody can while another has it.
-        if progress.let_go || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
-            progress.let_go = true;
-            blockers.push(Blocker::LettingGo { stream: stream.clone() });
+        if progress.released || (progress.live.owner_seen.is_some() && !camera.available && !progress.live.is_held) {
+            progress.released = true;
+            blockers.push(Blocker::Releasing { stream: stream.clone() });
             return;
         }
         if let Some(since) = silent_since {
@@ -195,10 +195,10 @@ impl Orders {
             return;
         }
         match drain.cameras.get_mut(stream) {
-            Some(progress) if !progress.live.is_held => progress.let_go = true,
+            Some(progress) if !progress.live.is_held => progress.released = true,
             _ => _ = disconnect_some(drain, seen.now, camera.session.iter().cloned(), actions),
         }
-        blockers.push(Blocker::LettingGo { stream: stream.clone() });
+        blockers.push(Blocker::Releasing { stream: stream.clone() });
     }
 
     /// Sends a leg to the next owner, when there is room; says what it waits for.
@@ -209,7 +209,7 @@ impl Orders {
             return Blocker::CannotMove { worker, stream, why };
         }
         if !progress.asked {
-            if !self.to_owners.has_room_for(leg) {
+            if !self.to_owners.carries(leg) {
                 return Blocker::InNextBatch { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
@@ -243,7 +243,7 @@ impl Orders {
             let mut nodes: Vec<&Candidate> = rank(&stream, &side.distribution);
             // Where the load balancer sends the stream's readers.
             nodes.sort_by_key(|node| Some(&node.node) != home.as_ref());
-            if still_pulled || still_read || nodes.is_empty() || !self.back.has_room_for(leg) {
+            if still_pulled || still_read || nodes.is_empty() || !self.back.carries(leg) {
                 return Blocker::Bridged { worker, stream };
             }
             (progress.asked, progress.asked_once) = (true, true);
@@ -308,17 +308,17 @@ fn send_away(
         return;
     }
     let at_once = |returned: usize| (1 + MORE_FOR_EACH_RETURN * returned).min(AWAY_AT_MOST);
-    let (mut room, next) = (at_once(returned).saturating_sub(away), at_once(returned + on_their_way));
+    let (mut slots, next) = (at_once(returned).saturating_sub(away), at_once(returned + on_their_way));
     for (place, (stream, session)) in waiting.into_iter().enumerate() {
         let Some(camera) = drain.cameras.get_mut(&stream) else { continue };
         // The claim goes before the camera does: else distribution nodes would be sent here once more, in vain.
         camera.live.withdrawn = (place < next).then(|| camera.live.withdrawn.unwrap_or(seen.now));
-        if room > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
+        if slots > 0 && camera.live.withdrawn.is_some_and(|since| seen.now.since(since) >= HEARD_BY_ALL) {
             let asked = actions.len();
             disconnect_some(drain, seen.now, std::iter::once(session), actions);
             if let Some(camera) = drain.cameras.get_mut(&stream).filter(|_| actions.len() > asked) {
                 (camera.disconnected, camera.live.disconnected_at) = (Some(seen.wall), Some(seen.now));
-                room -= 1;
+                slots -= 1;
                 blockers.push(Blocker::CameraAway { stream, for_ms: 0 });
                 continue;
             }
@@ -377,7 +377,7 @@ pub(crate) fn cut_the_rest(
     for camera in &side.cameras {
         let Some(progress) = drain.cameras.get_mut(&camera.stream) else { continue };
         match (camera.source, &camera.session) {
-            (CameraSource::Pulled, _) => progress.let_go = camera.pulls.is_empty(),
+            (CameraSource::Pulled, _) => progress.released = camera.pulls.is_empty(),
             (CameraSource::Pushed, Some(session)) => {
                 progress.disconnected.get_or_insert(seen.wall);
                 disconnect_some(drain, seen.now, std::iter::once(session.clone()), actions);

@@ -49,14 +49,14 @@ pub(crate) fn readers_go_last(drain: &mut Drain, seen: &Observation, actions: &m
 
 fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Vec<Blocker> {
     let mut blockers = Vec::new();
-    let mut room = SpareBandwidth::for_batch(drain, &seen.candidates);
+    let mut spare = SpareBandwidth::for_batch(drain, &seen.candidates);
     let mut batch: Vec<LegNotice> = Vec::new();
     let (asked, waiting): (Vec<&ObservedLeg>, Vec<&ObservedLeg>) = seen
         .legs
         .iter()
         .partition(|leg| drain.legs.get(&leg.leg).is_some_and(|progress| progress.asked && progress.failed.is_none()));
     for leg in asked {
-        room.take(leg);
+        spare.take(leg);
         blockers.push(Blocker::Moving { worker: leg.worker.clone(), stream: leg.stream.clone() });
     }
     for leg in waiting {
@@ -72,11 +72,11 @@ fn order_next_batch(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Act
             blockers.push(Blocker::NotWarm { stream: leg.stream.clone(), first_choice });
             continue;
         }
-        if !room.has_room_for(leg) {
+        if !spare.carries(leg) {
             blockers.push(Blocker::InNextBatch { worker: leg.worker.clone(), stream: leg.stream.clone() });
             continue;
         }
-        room.take(leg);
+        spare.take(leg);
         if let Some(progress) = drain.legs.get_mut(&leg.leg) {
             (progress.asked, progress.asked_once) = (true, true);
         }
@@ -104,7 +104,7 @@ impl SpareBandwidth {
     }
 
     /// One leg may always move: a drain must end also where everything is full.
-    pub(crate) fn has_room_for(&self, leg: &ObservedLeg) -> bool {
+    pub(crate) fn carries(&self, leg: &ObservedLeg) -> bool {
         let needed = leg.bitrate.unwrap_or(USUAL_BITRATE).0;
         self.legs == 0 || self.bandwidth.map_or(self.legs < BATCH_WITHOUT_FIGURES, |left| left >= needed)
     }

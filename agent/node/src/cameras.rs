@@ -251,9 +251,9 @@ impl Cameras {
     /// as long as it is in the last look at MediaMTX, which may be older than that: it is not claimed once more.
     fn look_elsewhere(&mut self, view: View<'_>, paths: &PullsReport) {
         let before = std::mem::take(&mut self.elsewhere);
-        let let_go_of = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
+        let released = before.keys().filter(|stream| !paths.ours.contains(*stream) && view.server.has_path(stream));
         let is_delivered = |stream: &&StreamName| self.is_withdrawn(stream, &view.settings.id, view.fleet);
-        let delivered = paths.ours.iter().chain(let_go_of).filter(is_delivered);
+        let delivered = paths.ours.iter().chain(released).filter(is_delivered);
         self.elsewhere = since_when(&before, view.now.mono, delivered.cloned());
     }
 
@@ -267,15 +267,15 @@ impl Cameras {
         if view.state == NodeState::Offline {
             return PullOrders::default();
         }
-        let let_go: BTreeSet<StreamName> = drain.let_go().into_iter().collect();
+        let released: BTreeSet<StreamName> = drain.released().into_iter().collect();
         let Some(inventory) = &self.inventory else {
-            return PullOrders { keep: &paths.ours - &let_go, ..PullOrders::default() };
+            return PullOrders { keep: &paths.ours - &released, ..PullOrders::default() };
         };
         let is_here = |stream: &StreamName, single_connection: bool| match self.placed.get(stream) {
             Some(target) if *target == view.settings.id => true,
             _ if self.takes_in(view, stream) => true,
             _ if !single_connection && self.takes_from_crashed(view, stream) => true,
-            _ if !paths.ours.contains(stream) || let_go.contains(stream) => false,
+            _ if !paths.ours.contains(stream) || released.contains(stream) => false,
             _ => !self.may_release(view, settings, drain, stream, single_connection),
         };
         let is_pulled = |camera: &&Arc<Camera>| is_here(&camera.name, camera.single_connection);
@@ -314,15 +314,15 @@ impl Cameras {
         // While its next owner is new, readers are on their way there.
         let has_delivered = |since: &Mono| view.now.mono.since(*since) >= settings.let_go_after;
         view.fleet.get(target).is_some_and(goes_first)
-            || self.elsewhere.get(stream).is_some_and(has_delivered) && self.may_let_go(view, drain, stream)
+            || self.elsewhere.get(stream).is_some_and(has_delivered) && self.are_readers_gone(view, drain, stream)
     }
 
     /// Whether nobody who can be told reads it here any more.
-    fn may_let_go(&self, view: View<'_>, drain: &OwnDrain, stream: &StreamName) -> bool {
+    fn are_readers_gone(&self, view: View<'_>, drain: &OwnDrain, stream: &StreamName) -> bool {
         match (&drain.drain, &self.camera_move) {
-            (Some(drain), _) => drain.may_let_go(stream),
+            (Some(drain), _) => drain.is_released(stream),
             (None, Some(under_way)) if under_way.moving().any(|moving| moving == stream) => {
-                under_way.may_let_go(stream)
+                under_way.is_released(stream)
             }
             // Nobody reads what is not there.
             (None, _) => view.server.looked.is_some() && !view.server.has_path(stream),

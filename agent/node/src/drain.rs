@@ -119,9 +119,9 @@ impl OwnDrain {
     }
 
     /// Streams that MediaMTX here must not have: handed over in this drain, or in the one that took the node out of service.
-    pub(super) fn let_go(&self) -> Vec<StreamName> {
+    pub(super) fn released(&self) -> Vec<StreamName> {
         if let Some(drain) = &self.drain {
-            return drain.let_go();
+            return drain.released();
         }
         let record = self.last_record.as_ref().filter(|_| self.state == NodeState::Offline);
         let cameras = record.iter().flat_map(|record| &record.cameras);

@@ -38,7 +38,7 @@ const LOAD_EVERY: Duration = Duration::from_millis(900);
 const COUNTS_EVERY: Duration = Duration::from_millis(150);
 
 /// A path that MediaMTX lists still, or again, so long after it was to go is looked after once more.
-const LET_GO_WITHIN: Duration = Duration::from_secs(2);
+const REMOVED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub struct Publishing {
@@ -71,8 +71,8 @@ struct Said {
     /// And the certificate that MediaMTX trusted then.
     trusts: String,
     warm: Option<Vec<StreamName>>,
-    let_go: Option<Vec<StreamName>>,
-    let_go_at: Option<Mono>,
+    released: Option<Vec<StreamName>>,
+    released_at: Option<Mono>,
     cameras: Option<CamerasReport>,
     saved: Option<Option<Saved>>,
     pace: Option<Pace>,
@@ -220,15 +220,15 @@ impl Publishing {
             out.push(Effect::KeepWarm(warm));
         }
         // Cameras of the inventory are let go of by whoever added them.
-        let mut let_go = of.drain.let_go();
-        let_go.retain(|stream| !of.cameras.manages(stream));
+        let mut released = of.drain.released();
+        released.retain(|stream| !of.cameras.manages(stream));
         let now = view.now.mono;
-        let is_listed = view.server.looked.is_some() && let_go.iter().any(|stream| view.server.has_path(stream));
-        if is_news(&mut self.said.let_go, &let_go) {
-            self.said.let_go_at = Some(now);
-            out.push(Effect::LetGo(let_go));
-        } else if is_listed && is_due(&mut self.said.let_go_at, now, LET_GO_WITHIN) {
-            out.push(Effect::CheckLetGo);
+        let is_listed = view.server.looked.is_some() && released.iter().any(|stream| view.server.has_path(stream));
+        if is_news(&mut self.said.released, &released) {
+            self.said.released_at = Some(now);
+            out.push(Effect::RemovePaths(released));
+        } else if is_listed && is_due(&mut self.said.released_at, now, REMOVED_WITHIN) {
+            out.push(Effect::CheckRemovedPaths);
         }
     }
 }

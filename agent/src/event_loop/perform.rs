@@ -105,8 +105,8 @@ impl EventLoop {
                 fleet.resolver.as_ref().inspect(|resolver| resolver.set_owners(owners));
             }
             Effect::KeepWarm(streams) => server.warmer.set(streams),
-            Effect::LetGo(streams) => server.removed_paths.set(streams),
-            Effect::CheckLetGo => server.removed_paths.check(),
+            Effect::RemovePaths(streams) => server.removed_paths.set(streams),
+            Effect::CheckRemovedPaths => server.removed_paths.check(),
             Effect::Pull(orders) => {
                 server.pulls.as_ref().inspect(|pulls| pulls.order(orders));
             }

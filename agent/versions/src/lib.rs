@@ -129,10 +129,10 @@ impl History {
     /// Of those that somebody else does not have, the newest first: as many as have this many bytes of text together, and one at least.
     #[must_use]
     pub fn lacking(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
-        let mut room = bytes;
+        let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {
-            let fits = room == bytes || version.text.len() <= room;
-            room = room.saturating_sub(version.text.len().max(1));
+            let fits = bytes_left == bytes || version.text.len() <= bytes_left;
+            bytes_left = bytes_left.saturating_sub(version.text.len().max(1));
             fits
         };
         self.versions().filter(|version| !has.contains(&version.id)).take_while(fits).cloned().collect()

@@ -148,11 +148,11 @@ impl Named {
 
 impl<'a> FromIterator<&'a StreamName> for Named {
     fn from_iter<I: IntoIterator<Item = &'a StreamName>>(names: I) -> Self {
-        let (mut named, mut room) = (Self::default(), NAMES_SAID);
+        let (mut named, mut bytes_left) = (Self::default(), NAMES_SAID);
         for name in names {
             named.count += 1;
-            room = room.saturating_sub(name.as_str().len() + BESIDE_A_NAME);
-            if room > 0 {
+            bytes_left = bytes_left.saturating_sub(name.as_str().len() + BESIDE_A_NAME);
+            if bytes_left > 0 {
                 named.first.push(name.clone());
             }
         }

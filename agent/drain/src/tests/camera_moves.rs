@@ -103,7 +103,7 @@ fn a_camera_that_is_placed_here_again_stays_with_its_readers() {
         World::moving_cameras(settings()).camera("cam1", Pulled, Some(0)).worker("cam1", Some("dist-1"), None);
     world.look();
     let camera_move = world.camera_move.as_mut().expect("one");
-    assert!(!camera_move.is_over() && !camera_move.may_let_go(&id("cam1")));
+    assert!(!camera_move.is_over() && !camera_move.is_released(&id("cam1")));
     camera_move.call_off(|stream| stream.as_str() == "cam1");
     assert!(camera_move.is_over());
     assert_eq!((camera_move.report().moving.len(), world.cut.len()), (0, 0));

@@ -182,13 +182,13 @@ impl World {
         for action in &actions {
             self.obey(action);
         }
-        let let_go: Vec<StreamName> = match &self.camera_move {
-            None => self.drain.let_go(),
+        let released: Vec<StreamName> = match &self.camera_move {
+            None => self.drain.released(),
             Some(camera_move) => {
-                self.cameras.keys().map(|name| id(name)).filter(|name| camera_move.may_let_go(name)).collect()
+                self.cameras.keys().map(|name| id(name)).filter(|name| camera_move.is_released(name)).collect()
             }
         };
-        for stream in let_go {
+        for stream in released {
             let camera = self.cameras.get_mut(stream.as_str()).expect("known");
             if std::mem::replace(&mut camera.here, false) {
                 let pulls = std::mem::take(&mut camera.pulls);

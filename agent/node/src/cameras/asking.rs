@@ -42,7 +42,7 @@ const HEEDED_FOR: Duration = Duration::from_secs(120);
 /// An answer takes 16 s at most.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(30);
 /// MediaMTX says that a path is gone a moment before it hangs up on the camera.
-const LETS_GO_WITHIN: Duration = Duration::from_millis(300);
+const HANGS_UP_WITHIN: Duration = Duration::from_millis(300);
 
 /// By name, what the inventory says of each camera by its hash.
 #[derive(Debug, Default)]
@@ -115,7 +115,7 @@ impl Asking {
             self.0.entry(seen.stream.clone()).or_insert_with(new);
         }
         let leaves = |(stream, camera): &(&StreamName, &Silent)| camera.is_held() && in_mediamtx.contains(*stream);
-        let mut room = AT_ONCE.saturating_sub(self.0.iter().filter(leaves).count());
+        let mut slots = AT_ONCE.saturating_sub(self.0.iter().filter(leaves).count());
         for (stream, camera) in &mut self.0 {
             match camera.state {
                 // MediaMTX may have much to do before it tries.
@@ -123,9 +123,9 @@ impl Asking {
                     camera.state = State::Tried { since, until: until.max(now + ASKED_AFTER) };
                 }
                 State::Tried { until, .. }
-                    if until <= looked && room > 0 && cameras.get(stream).is_some_and(CameraState::is_silent) =>
+                    if until <= looked && slots > 0 && cameras.get(stream).is_some_and(CameraState::is_silent) =>
                 {
-                    room -= 1;
+                    slots -= 1;
                     camera.state = State::Spared { until: now };
                     camera.is_connected = !camera.starts(now);
                 }
@@ -219,7 +219,7 @@ impl Asking {
                 camera.state = State::Asked { since: now };
                 let was_connected = std::mem::take(&mut camera.is_connected);
                 asked.push((stream.clone(), camera.hung_up));
-                taken.push((stream, if was_connected { LETS_GO_WITHIN } else { Duration::ZERO }));
+                taken.push((stream, if was_connected { HANGS_UP_WITHIN } else { Duration::ZERO }));
             }
         }
         taken

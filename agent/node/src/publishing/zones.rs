@@ -29,11 +29,11 @@ pub fn served<'a>(
             *nodes += 1.0;
         }
     }
-    let has_room = |(zone, (carried, nodes)): &(&String, (f64, f64))| {
+    let has_capacity = |(zone, (carried, nodes)): &(&String, (f64, f64))| {
         let share = if before.contains(*zone) { 1.0 } else { EMPTY_AGAIN };
         *carried < full * share * nodes
     };
-    zones.into_iter().filter(has_room).map(|(zone, _)| zone.clone()).collect()
+    zones.into_iter().filter(has_capacity).map(|(zone, _)| zone.clone()).collect()
 }
 
 #[cfg(test)]

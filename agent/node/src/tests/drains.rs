@@ -225,16 +225,16 @@ fn a_path_that_is_there_again_after_it_was_let_go_of_is_looked_after_once_more()
     let saved = Saved::Offline(Box::new(serde_json::from_str(record).expect("a record")));
     let (mut world, _) = World::with(settings(Role::Ingestion), Some(saved));
     let said = |effects: &[Effect]| {
-        let about = |effect: &&Effect| matches!(effect, Effect::LetGo(_) | Effect::CheckLetGo);
+        let about = |effect: &&Effect| matches!(effect, Effect::RemovePaths(_) | Effect::CheckRemovedPaths);
         effects.iter().find(about).cloned()
     };
     let cam1 = StreamName::new("cam1").expect("valid");
     let first = said(&world.apply(Event::Tick));
-    assert!(first.is_none_or(|effect| effect == Effect::LetGo(vec![cam1])));
+    assert!(first.is_none_or(|effect| effect == Effect::RemovePaths(vec![cam1])));
     // As a MediaMTX that was restarted with its own file has it.
-    assert_eq!(said(&world.after(3_000).look(&[])), Some(Effect::CheckLetGo));
+    assert_eq!(said(&world.after(3_000).look(&[])), Some(Effect::CheckRemovedPaths));
     assert_eq!(said(&world.after(1_000).look(&[])), None, "once in a while");
-    assert_eq!(said(&world.after(1_500).look(&[])), Some(Effect::CheckLetGo));
+    assert_eq!(said(&world.after(1_500).look(&[])), Some(Effect::CheckRemovedPaths));
 }
 
 #[test]

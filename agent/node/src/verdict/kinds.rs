@@ -10,7 +10,7 @@ use mtxfleet_wire::{Concerned, Finding, Ill, Severity};
 pub struct Kind {
     pub id: &'static str,
     pub severity: Severity,
-    /// A moment's trouble is none.
+    /// It is told once it has lasted for so long.
     pub lasts: Duration,
     pub means: &'static str,
     /// `NAME` stands for the first whom it concerns.

@@ -1,4 +1,4 @@
-//! What only this node can see, and tells the others: its surroundings, its load balancers, its MediaMTX's file, workers that
+//! What only this node can see, and tells the others: what its edges find, its load balancers, its MediaMTX's file, workers that
 //! did not hear of its drain, its cloud where it orchestrates.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -103,7 +103,7 @@ fn a_camera_that_is_away_for_a_moment_is_not_let_go_before_another_node_has_it()
     world.cameras.get_mut("cam1").expect("known").available = false;
     for _ in 0..40 {
         world.look();
-        assert!(world.drain.let_go().is_empty());
+        assert!(world.drain.released().is_empty());
     }
     let waits = world.drain.view(Mono(world.now)).waiting_for;
     assert_eq!(waits, ["camera cam1 delivers nothing and is waited for a moment"]);
@@ -127,7 +127,7 @@ fn a_dead_camera_holds_no_drain_up_and_one_that_another_node_has_goes_at_once() 
         camera.available = false;
     }
     world.look();
-    assert_eq!(world.drain.let_go(), [id::<StreamName>("cam2")]);
+    assert_eq!(world.drain.released(), [id::<StreamName>("cam2")]);
     let record = world.run();
     let third = &record.phases[2];
     assert!(!third.timed_out && (12.0..14.0).contains(&third.seconds), "{third:?}");
@@ -157,7 +157,7 @@ fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe
     reach_third(&mut world);
     world.cameras.get_mut("cam1").expect("known").elsewhere_after = Some(0);
     let taken = world.now;
-    while world.drain.let_go().is_empty() {
+    while world.drain.released().is_empty() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
     }
@@ -168,14 +168,14 @@ fn a_camera_that_nobody_reads_stays_until_its_next_owner_has_recorded_a_keyframe
 #[test]
 fn a_camera_whose_next_owner_dies_before_it_has_gone_stays() {
     let mut world = World::new(DrainSettings::default()).camera("cam1", Pulled, Some(0));
-    while world.drain.let_go().is_empty() {
+    while world.drain.released().is_empty() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
     }
     let camera = world.cameras.get_mut("cam1").expect("known");
     (camera.here, camera.elsewhere_after, camera.elsewhere_since) = (true, None, None);
     world.look();
-    assert!(world.drain.let_go().is_empty());
+    assert!(world.drain.released().is_empty());
     assert!(world.drain.claims(&id("cam1")), "it is to be had here again");
 }
 
@@ -369,7 +369,7 @@ fn a_drain_that_is_cancelled_midway_lets_go_of_nothing_more() {
         .camera("cam1", Pulled, Some(0))
         .camera("cam2", Pulled, None)
         .worker("cam1", Some("dist-1"), Some(2));
-    while world.drain.let_go().is_empty() {
+    while world.drain.released().is_empty() {
         world.look();
         assert!(world.now < Duration::from_secs(60));
     }

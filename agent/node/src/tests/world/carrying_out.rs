@@ -104,9 +104,9 @@ impl World {
                 let (stream, hash) = (camera.name.clone(), camera.hash.clone());
                 self.tell_after(delay, node, Event::CameraAsked { stream, hash, answer: Ok(()) });
             }
-            Effect::LetGo(streams) => self.let_go(node, streams),
+            Effect::RemovePaths(streams) => self.remove_paths(node, streams),
             // Nobody brings such a path back here.
-            Effect::CheckLetGo => {}
+            Effect::CheckRemovedPaths => {}
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) struct Group {
 #[derive(Default)]
 pub(super) struct Faults {
     /// It throttles calls, fails at some, and carries out some that it says it failed at.
-    is_troubled: bool,
+    is_flaky: bool,
     /// It does not list all.
     pub(super) lists_half: bool,
     pub(super) launches_nothing: bool,
@@ -182,9 +182,9 @@ impl World {
         let delay = self.draw("cloud", node.as_str(), 50, 400);
         let node = node.clone();
         self.after(delay, move |world| {
-            let is_troubled = world.groups.get(&role).is_some_and(|group| group.faults.is_troubled);
-            let trouble = if is_troubled { world.draw("trouble", node.as_str(), 0, 4) } else { 4 };
-            let (delay, answer) = match trouble {
+            let is_flaky = world.groups.get(&role).is_some_and(|group| group.faults.is_flaky);
+            let failure = if is_flaky { world.draw("trouble", node.as_str(), 0, 4) } else { 4 };
+            let (delay, answer) = match failure {
                 0 => (5, Err(CloudError::Throttled("rate exceeded".to_owned()))),
                 1 => (5, Err(CloudError::Failed("503".to_owned()))),
                 // Carried out, and not known to be.
@@ -246,11 +246,11 @@ impl World {
         &mut self.groups.get_mut(&role).expect("a group").faults
     }
 
-    pub(super) fn cloud_troubles(&mut self, role: Role, is_troubled: bool) {
-        let what = if is_troubled { "the cloud has its troubles" } else { "the cloud is well again" };
+    pub(super) fn cloud_troubles(&mut self, role: Role, is_flaky: bool) {
+        let what = if is_flaky { "the cloud has its troubles" } else { "the cloud is well again" };
         self.record.fact(self.now, what);
         if let Some(group) = self.groups.get_mut(&role) {
-            group.faults.is_troubled = is_troubled;
+            group.faults.is_flaky = is_flaky;
         }
     }
 

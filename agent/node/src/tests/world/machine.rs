@@ -15,7 +15,7 @@ use crate::server::sample::MachineSample;
 use crate::sizing::controls::SavedControls;
 use crate::{Node, NodeSettings, Now};
 
-const ROOM: MachineSample = MachineSample { cpu: Some(0.2), memory: Some(0.3), disk_free: Some(1_000_000_000) };
+const IDLE: MachineSample = MachineSample { cpu: Some(0.2), memory: Some(0.3), disk_free: Some(1_000_000_000) };
 
 pub(super) struct Machine {
     pub(super) settings: NodeSettings,
@@ -147,7 +147,7 @@ impl World {
         });
         self.gossip_starts(node, facts);
         self.carry_out(node, effects);
-        self.tell(node, Event::Machine(ROOM));
+        self.tell(node, Event::Machine(IDLE));
         let first = self.draw("first tick", node.as_str(), 10, 900);
         let ticking = node.clone();
         self.after(first, move |world| world.tick(&ticking, start));

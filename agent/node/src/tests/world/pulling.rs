@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Paths of the operator's own that MediaMTX must not have for now.
-    pub(super) fn let_go(&mut self, node: &NodeId, streams: Vec<StreamName>) {
+    pub(super) fn remove_paths(&mut self, node: &NodeId, streams: Vec<StreamName>) {
         let is_ingestion = self.machines.get(node).is_some_and(|m| m.settings.facts.role == Role::Ingestion);
         for stream in streams.into_iter().filter(|_| is_ingestion) {
             self.close_path(node, &stream, Cause::Kicked);

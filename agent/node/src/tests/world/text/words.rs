@@ -96,8 +96,8 @@ pub(super) fn words(effect: &Effect) -> (&'static str, Words) {
             ("Owners", Line(if of.is_empty() { "nobody has any".to_owned() } else { of.join("; ") }))
         }
         Effect::KeepWarm(streams) => ("KeepWarm", Line(list(streams))),
-        Effect::LetGo(streams) => ("LetGo", Line(list(streams))),
-        Effect::CheckLetGo => ("CheckLetGo", line("")),
+        Effect::RemovePaths(streams) => ("LetGo", Line(list(streams))),
+        Effect::CheckRemovedPaths => ("CheckLetGo", line("")),
         Effect::Pull(orders) => ("Pull", Line(pulls(orders))),
         Effect::CheckPulls => ("CheckPulls", line("")),
         Effect::AskCamera { camera, .. } => ("AskCamera", line(&camera.name.to_string())),
