@@ -26,7 +26,7 @@ use std::time::Duration;
 use mtxfleet_wire::{LeaseHolder, Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport, Token};
 
 pub use asks::{LeaseAnswer, LeaseAsk, LeaseOrder};
-use grow_only::{Crowd, NotGrowing};
+use grow_only::{NotGrowing, Quorum};
 
 /// A lease is asked for again this long after it ran out, so that Redis has seen it run out too.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
@@ -94,12 +94,12 @@ pub enum Duty {
     Following {
         leader: Option<LeaseHolder>,
     },
-    Idle(Why),
+    Idle(IdleReason),
 }
 
 /// Why a node neither leads nor follows.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum IdleReason {
     #[error("it does not orchestrate, by its configuration")]
     NotACandidate,
     #[error("the node is {0}")]
@@ -164,7 +164,7 @@ pub struct Election {
     /// Terms to be given back.
     releases: Vec<u64>,
     numbers: u64,
-    crowd: Crowd,
+    quorum: Quorum,
 }
 
 #[derive(Debug)]
@@ -196,7 +196,7 @@ impl Election {
             next_ask: Mono::default(),
             releases: Vec::new(),
             numbers: 0,
-            crowd: Crowd::default(),
+            quorum: Quorum::default(),
         }
     }
 
@@ -204,27 +204,27 @@ impl Election {
     #[must_use]
     pub fn duty(&self, now: Mono) -> Duty {
         if !self.settings.candidate {
-            return Duty::Idle(Why::NotACandidate);
+            return Duty::Idle(IdleReason::NotACandidate);
         }
         if self.state != NodeState::Active {
-            return Duty::Idle(Why::NotInService(self.state));
+            return Duty::Idle(IdleReason::NotInService(self.state));
         }
         if let Some(holding) = self.holding.as_ref().filter(|holding| now < holding.valid_until) {
             let token = holding.token;
             if !self.kept.accepts(self.role, token) {
-                return Duty::Idle(Why::Saving);
+                return Duty::Idle(IdleReason::Saving);
             }
             if now < holding.acts_from {
-                return Duty::Idle(Why::WaitingOut { left: holding.acts_from.since(now) });
+                return Duty::Idle(IdleReason::WaitingOut { left: holding.acts_from.since(now) });
             }
             return Duty::Acting { token, valid_for: holding.valid_until.since(now) };
         }
-        if self.crowd.redis_answers(now, self.settings.ttl) {
+        if self.quorum.redis_answers(now, self.settings.ttl) {
             return Duty::Following { leader: self.leader(now).cloned() };
         }
-        match self.crowd.may_grow(now, self.settings.ttl, self.leader(now).is_some()) {
+        match self.quorum.may_grow(now, self.settings.ttl, self.leader(now).is_some()) {
             Ok(()) => Duty::GrowOnly { token: self.kept.of(self.role) },
-            Err(not) => Duty::Idle(Why::NoRedis(not)),
+            Err(not) => Duty::Idle(IdleReason::NoRedis(not)),
         }
     }
 
@@ -246,7 +246,7 @@ impl Election {
     pub fn report(&self, now: Mono) -> TermsReport {
         let held = self.holding.as_ref().filter(|holding| now < holding.valid_until);
         let own = held.map(|holding| LeaseHolder { node: self.node.clone(), token: holding.token });
-        let cannot_grow = !self.settings.candidate || !self.crowd.knows_the_fleet();
+        let cannot_grow = !self.settings.candidate || !self.quorum.knows_the_fleet();
         let lease = own.or_else(|| self.leader(now).cloned());
         TermsReport { known: self.kept, lease, cannot_grow, candidate: self.settings.candidate }
     }
@@ -262,7 +262,7 @@ impl Election {
         let fit = self.settings.candidate && state == NodeState::Active;
         if !fit {
             self.step_down();
-            self.crowd.not_asked();
+            self.quorum.not_asked();
         }
         let mut orders: Vec<LeaseOrder> = Vec::new();
         for epoch in std::mem::take(&mut self.releases) {
@@ -270,7 +270,7 @@ impl Election {
         }
         if self.asked.is_some() && now.since(self.asked_at) >= self.settings.answer_within() {
             self.asked = None;
-            self.crowd.not_reached(now);
+            self.quorum.not_reached(now);
         }
         if fit && self.asked.is_none() && now >= self.next_ask() {
             let floor = self.heard.of(self.role).map_or(0, |token| token.epoch);
@@ -316,8 +316,8 @@ impl Election {
     /// Redis answered the order of this number, or could not be asked. A late answer gives nothing.
     pub fn answered(&mut self, now: Mono, number: u64, answer: LeaseAnswer) {
         match answer {
-            LeaseAnswer::Unreachable(_) => self.crowd.not_reached(now),
-            _ => self.crowd.reached(now),
+            LeaseAnswer::Unreachable(_) => self.quorum.not_reached(now),
+            _ => self.quorum.reached(now),
         }
         let Some(order) = self.asked.take_if(|asked| asked.number == number) else {
             // Nobody waits for it any more. Where it gave a term, that one is never used: the next is another.
@@ -372,12 +372,12 @@ impl Election {
             }
         }
         self.hear_of_a_release(now, neighbours);
-        self.crowd.see(now, self.settings.ttl, self.role, &self.node, neighbours);
+        self.quorum.see(now, self.settings.ttl, self.role, &self.node, neighbours);
     }
 
     /// The registry lists these members as in service.
     pub fn registered(&mut self, members: impl Iterator<Item = NodeId>) {
-        self.crowd.registered(&self.node, members);
+        self.quorum.registered(&self.node, members);
     }
 
     /// A plan with this token was seen. It is not accepted before it is on disk.
@@ -420,7 +420,7 @@ impl Election {
     /// leaves the lease to who does hear, and asks only for one that nobody wants.
     fn next_ask(&self) -> Mono {
         match &self.seen {
-            Some((_, ends)) if self.holding.is_none() && self.crowd.is_alone() => {
+            Some((_, ends)) if self.holding.is_none() && self.quorum.is_alone() => {
                 self.next_ask.max(*ends + self.settings.ttl / 2)
             }
             _ => self.next_ask,

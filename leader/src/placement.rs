@@ -54,16 +54,16 @@ pub struct Placer {
     cameras: Vec<StreamName>,
     /// What each name comes to.
     keys: Vec<u64>,
-    orders: BTreeMap<NodeId, Order>,
+    orders: BTreeMap<NodeId, Preferences>,
 }
 
 /// One node's order of all cameras, the first choice first.
 ///
 /// What the camera's and the node's names come to, and which camera: 4 and 4 bytes, so that thousands of cameras on
 /// hundreds of nodes stay small.
-type Order = Vec<(u32, u32)>;
+type Preferences = Vec<(u32, u32)>;
 
-fn order(node: &NodeId, cameras: &[u64]) -> Order {
+fn order(node: &NodeId, cameras: &[u64]) -> Preferences {
     let node = fnv1a(node.as_str().as_bytes());
     // The upper half of the hash decides, the camera's number where two are equal.
     let key = |(camera, at): (&u64, u64)| ((!rendezvous_hash(*camera, node) >> 32) << 32) | at;
@@ -103,7 +103,7 @@ impl Placer {
         let mut loads = vec![0; self.orders.len()];
         let mut left = self.cameras.len();
         // Orders are in the order of the nodes' names; only those with room look on.
-        let mut open: Vec<(u32, &Order)> = (0..).zip(self.orders.values()).collect();
+        let mut open: Vec<(u32, &Preferences)> = (0..).zip(self.orders.values()).collect();
         for place in 0..self.cameras.len() {
             if left == 0 {
                 break;

@@ -14,7 +14,7 @@ use crate::plan::Plan;
 
 /// Something that no plan may want.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-pub enum Problem {
+pub enum Violation {
     #[error("it is not later than its parent")]
     NotLaterThanParent,
     #[error("its parent is of another role")]
@@ -61,7 +61,7 @@ pub struct Given<'a> {
 
 /// Everything that is wrong with `plan`.
 #[must_use]
-pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Problem> {
+pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
     let Given { parent, nodes, .. } = given;
     let mut problems = Vec::new();
     // What the calendar makes of the policy's range. A policy that is refused makes no plans.
@@ -72,14 +72,14 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Problem> {
         (policy.min, policy.max, inhibited_by) = (in_force.min, in_force.max, in_force.inhibited_by);
     }
     if plan.parent != parent.map(|parent| parent.id) {
-        problems.push(Problem::WrongParent);
+        problems.push(Violation::WrongParent);
     }
     if let Some(parent) = parent {
         if plan.id <= parent.id {
-            problems.push(Problem::NotLaterThanParent);
+            problems.push(Violation::NotLaterThanParent);
         }
         if plan.role != parent.role {
-            problems.push(Problem::RoleChanged);
+            problems.push(Violation::RoleChanged);
         }
     }
     let ordered = |node: &NodeId| parent.is_some_and(|parent| parent.drains.contains_key(node));
@@ -88,9 +88,9 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Problem> {
 
     for node in plan.drains.keys() {
         match find(node) {
-            None => problems.push(Problem::DrainsUnknown(node.clone())),
+            None => problems.push(Violation::DrainsUnknown(node.clone())),
             Some(view) if view.protected && new.contains(node) => {
-                problems.push(Problem::DrainsProtected(node.clone()));
+                problems.push(Violation::DrainsProtected(node.clone()));
             }
             Some(_) => {}
         }
@@ -98,7 +98,7 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Problem> {
     for view in nodes {
         let late = view.condition == Condition::Draining { cancellable: false };
         if late && ordered(&view.node) && !plan.drains.contains_key(&view.node) {
-            problems.push(Problem::DropsLateDrain(view.node.clone()));
+            problems.push(Violation::DropsLateDrain(view.node.clone()));
         }
     }
     size(plan, given, &policy, &mut problems);
@@ -107,10 +107,10 @@ pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Problem> {
     }
     for node in new {
         if given.manner == Manner::Hold {
-            problems.push(Problem::DrainsWhileHeld(node.clone()));
+            problems.push(Violation::DrainsWhileHeld(node.clone()));
         }
         if let Some(schedule) = &inhibited_by {
-            problems.push(Problem::DrainsAgainstSchedule(node.clone(), schedule.clone()));
+            problems.push(Violation::DrainsAgainstSchedule(node.clone(), schedule.clone()));
         }
     }
     problems
@@ -121,7 +121,7 @@ fn counts(view: &NodeView, drains: impl Fn(&NodeId) -> bool) -> bool {
     matches!(view.condition, Condition::Serving | Condition::Launching) && !drains(&view.node)
 }
 
-fn size(plan: &Plan, given: Given<'_>, policy: &Policy, problems: &mut Vec<Problem>) {
+fn size(plan: &Plan, given: Given<'_>, policy: &Policy, problems: &mut Vec<Violation>) {
     let told = |node: &NodeId| given.parent.is_some_and(|parent| parent.drains.contains_key(node));
     let present = given.nodes.iter().filter(|view| counts(view, told)).count() as u32;
     // Who was told to hold may leave too few as few as they are.
@@ -134,27 +134,27 @@ fn size(plan: &Plan, given: Given<'_>, policy: &Policy, problems: &mut Vec<Probl
     let away_above = plan.size > most && plan.size > present + given.nodes.iter().filter(ill).count() as u32;
     let there = given.nodes.len() as u32;
     if held && plan.size > there {
-        problems.push(Problem::GrowsWhileHeld { from: there, to: plan.size });
+        problems.push(Violation::GrowsWhileHeld { from: there, to: plan.size });
     }
     if away_below || away_above {
-        problems.push(Problem::OutOfRange { size: plan.size, min: policy.min, max: policy.max });
+        problems.push(Violation::OutOfRange { size: plan.size, min: policy.min, max: policy.max });
     }
 }
 
-fn shrinking(plan: &Plan, new: &BTreeSet<&NodeId>, nodes: &[NodeView], policy: &Policy, problems: &mut Vec<Problem>) {
+fn shrinking(plan: &Plan, new: &BTreeSet<&NodeId>, nodes: &[NodeView], policy: &Policy, problems: &mut Vec<Violation>) {
     let leaving = |node: &NodeId| plan.drains.contains_key(node);
     let stay: Vec<_> = nodes.iter().filter(|view| counts(view, leaving)).collect();
     let left = stay.len() as u32;
     if left < policy.min {
-        problems.push(Problem::BelowMin { left, min: policy.min });
+        problems.push(Violation::BelowMin { left, min: policy.min });
     }
     if plan.size > left {
-        problems.push(Problem::GrowsAndDrains);
+        problems.push(Violation::GrowsAndDrains);
     }
     let draining = |view: &&NodeView| matches!(view.condition, Condition::Draining { .. });
     let old = nodes.iter().filter(|view| draining(view) || (leaving(&view.node) && !new.contains(&view.node))).count();
     if old + new.len() > policy.shrink_step as usize {
-        problems.push(Problem::DrainsTooMany { old, new: new.len(), step: policy.shrink_step });
+        problems.push(Violation::DrainsTooMany { old, new: new.len(), step: policy.shrink_step });
     }
     if nodes.len() as u32 > policy.max {
         return;
@@ -164,14 +164,14 @@ fn shrinking(plan: &Plan, new: &BTreeSet<&NodeId>, nodes: &[NodeView], policy: &
         for view in nodes.iter().filter(|view| view.condition != Condition::Launching) {
             match view.loads.get(&rule.metric) {
                 Some(load) => sum += load,
-                None => problems.push(Problem::DrainsBlindly(view.node.clone())),
+                None => problems.push(Violation::DrainsBlindly(view.node.clone())),
             }
         }
         let serving = stay.iter().filter(|view| view.condition == Condition::Serving).count();
         let after = sum / serving.max(1) as f64;
         let limit = rule.per_node / (1.0 + policy.headroom.min(0.0));
         if after > limit * (1.0 + 1e-9) {
-            problems.push(Problem::Overloads { after, limit });
+            problems.push(Violation::Overloads { after, limit });
         }
     }
 }
@@ -240,21 +240,21 @@ mod tests {
         let all = |plan: &Plan, nodes: &[NodeView]| check(plan, given(nodes, &policy));
         assert_eq!(all(&plan(&["d"], 3), &nodes(70.0)), []);
         assert_eq!(all(&plan(&[], 9), &nodes(70.0)), []);
-        let after = Problem::Overloads { after: 80.0 * 4.0 / 3.0, limit: 100.0 };
+        let after = Violation::Overloads { after: 80.0 * 4.0 / 3.0, limit: 100.0 };
         assert_eq!(all(&plan(&["d"], 3), &nodes(80.0)), [after]);
-        assert_eq!(all(&plan(&["d"], 5), &nodes(70.0)), [Problem::GrowsAndDrains]);
-        let too_many = Problem::DrainsTooMany { old: 0, new: 2, step: 1 };
+        assert_eq!(all(&plan(&["d"], 5), &nodes(70.0)), [Violation::GrowsAndDrains]);
+        let too_many = Violation::DrainsTooMany { old: 0, new: 2, step: 1 };
         assert_eq!(all(&plan(&["c", "d"], 2), &nodes(10.0)), [too_many]);
-        let out = Problem::OutOfRange { size: 21, min: 2, max: 20 };
+        let out = Violation::OutOfRange { size: 21, min: 2, max: 20 };
         assert_eq!(all(&plan(&[], 21), &nodes(70.0)), [out]);
-        assert!(all(&plan(&["e"], 3), &nodes(70.0)).contains(&Problem::DrainsUnknown(id("e"))));
-        assert!(all(&plan(&["b", "c", "d"], 1), &nodes(1.0)).contains(&Problem::BelowMin { left: 1, min: 2 }));
+        assert!(all(&plan(&["e"], 3), &nodes(70.0)).contains(&Violation::DrainsUnknown(id("e"))));
+        assert!(all(&plan(&["b", "c", "d"], 1), &nodes(1.0)).contains(&Violation::BelowMin { left: 1, min: 2 }));
 
         let mut changed = nodes(70.0);
         changed[3].protected = true;
         changed[0].loads.clear();
         let problems = all(&plan(&["d"], 3), &changed);
-        assert_eq!(problems, [Problem::DrainsProtected(id("d")), Problem::DrainsBlindly(id("a"))]);
+        assert_eq!(problems, [Violation::DrainsProtected(id("d")), Violation::DrainsBlindly(id("a"))]);
     }
 
     #[test]
@@ -265,8 +265,12 @@ mod tests {
         late[3].condition = Condition::Draining { cancellable: false };
         let policy = policy();
         let problems = check(&child, Given { parent: Some(&parent), ..given(&late, &policy) });
-        let wanted =
-            [Problem::WrongParent, Problem::NotLaterThanParent, Problem::RoleChanged, Problem::DropsLateDrain(id("d"))];
+        let wanted = [
+            Violation::WrongParent,
+            Violation::NotLaterThanParent,
+            Violation::RoleChanged,
+            Violation::DropsLateDrain(id("d")),
+        ];
         assert_eq!(problems, wanted);
         child = Plan {
             id: PlanId { epoch: 3, number: 1 },
@@ -295,12 +299,12 @@ mod tests {
         let nodes = nodes(10.0);
         let at = |wall, plan: &Plan| check(plan, Given { wall, ..given(&nodes, &policy) });
         let smaller = plan(&["d"], 3);
-        let against = Problem::DrainsAgainstSchedule(id("d"), "match day".into());
-        let out = Problem::OutOfRange { size: 3, min: 4, max: 6 };
-        assert_eq!(at(hour(19), &smaller), [out, Problem::BelowMin { left: 3, min: 4 }, against]);
+        let against = Violation::DrainsAgainstSchedule(id("d"), "match day".into());
+        let out = Violation::OutOfRange { size: 3, min: 4, max: 6 };
+        assert_eq!(at(hour(19), &smaller), [out, Violation::BelowMin { left: 3, min: 4 }, against]);
         assert_eq!(at(hour(23), &smaller), []);
         let larger = plan(&[], 9);
-        assert_eq!(at(hour(19), &larger), [Problem::OutOfRange { size: 9, min: 4, max: 6 }]);
+        assert_eq!(at(hour(19), &larger), [Violation::OutOfRange { size: 9, min: 4, max: 6 }]);
         assert_eq!(at(hour(23), &larger), []);
     }
 
@@ -312,9 +316,9 @@ mod tests {
         let held =
             |plan: &Plan, nodes: &[NodeView]| check(plan, Given { manner: Manner::Hold, ..given(nodes, &policy) });
         assert_eq!(held(&plan(&[], 1), few), [], "as few as they are");
-        let drains = Problem::DrainsWhileHeld(id("d"));
+        let drains = Violation::DrainsWhileHeld(id("d"));
         assert_eq!(held(&plan(&["d"], 3), &nodes(10.0)), [drains]);
-        let grows = Problem::GrowsWhileHeld { from: 1, to: 2 };
+        let grows = Violation::GrowsWhileHeld { from: 1, to: 2 };
         assert_eq!(held(&plan(&[], 2), few), [grows]);
     }
 }

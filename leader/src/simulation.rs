@@ -80,7 +80,7 @@ pub struct Look {
 
 /// What a rule wants done now.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wish {
+pub struct Resize {
     /// Drains to be cancelled.
     pub cancel: u32,
     pub launch: u32,
@@ -90,7 +90,7 @@ pub struct Wish {
 
 /// Something that sizes a cluster.
 pub trait Rule {
-    fn wish(&mut self, now: Mono, seen: Look) -> Wish;
+    fn wish(&mut self, now: Mono, seen: Look) -> Resize;
 }
 
 /// What a run came to.

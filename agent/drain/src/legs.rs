@@ -7,7 +7,7 @@ use mtxfleet_wire::{LegEnd, LegId, LegNotice, LegOutcome, MoveReason};
 use crate::action::Action;
 use crate::drain::{CANDIDATES_TOLD, Drain};
 use crate::leg::LegProgress;
-use crate::observation::{Candidate, Observation, ObservedLeg};
+use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::ranking::keep_order;
 
 /// Legs that have ended and are told one by one in the record: a node has hundreds. A client may make new ones all the
@@ -15,7 +15,7 @@ use crate::ranking::keep_order;
 const ENDED_LEGS_KEPT: usize = 2_000;
 
 impl Drain {
-    pub(crate) fn notice(&mut self, leg: &LegId, candidates: &[Candidate]) -> Option<LegNotice> {
+    pub(crate) fn notice(&mut self, leg: &LegId, candidates: &[Successor]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
         let (worker, stream) = (progress.worker.clone(), progress.stream.clone());
         let all = keep_order(&mut self.order_of_nodes, &stream, candidates).into_iter().map(|node| node.told(&stream));
@@ -26,7 +26,7 @@ impl Drain {
     }
 
     /// What the first notice says of a leg. A camera's next owner is not known yet.
-    fn first_notice(&mut self, leg: &LegId, candidates: &[Candidate]) -> Option<LegNotice> {
+    fn first_notice(&mut self, leg: &LegId, candidates: &[Successor]) -> Option<LegNotice> {
         let progress = self.legs.get(leg)?;
         let reason = match self.cameras.get(&progress.stream) {
             None => return self.notice(leg, candidates),

@@ -49,7 +49,7 @@ pub use camera_move::CameraMove;
 pub use drain::{Drain, Order};
 pub use leg::LegProgress;
 pub use observation::{
-    Archived, Candidate, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader,
+    Archived, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Polls, Pull, Reader, Successor,
 };
 pub use ranking::rank;
 pub use settings::DrainSettings;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mtxfleet_wire::{Bitrate, CameraSource, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId};
+use mtxfleet_wire::{Bitrate, CameraSource, Candidate, LegId, Mono, NodeId, StreamName, UnixMillis, WorkerId};
 
 /// One look at the draining node and at those that can take over.
 #[derive(Debug, Clone, Default)]
@@ -25,7 +25,7 @@ pub struct Observation {
     /// Until then load balancers that were told `drain` may send newcomers here all the same.
     pub newcomers_until: Option<Mono>,
     /// Healthy nodes of this role.
-    pub candidates: Vec<Candidate>,
+    pub candidates: Vec<Successor>,
     /// Where recordings are to be kept: how many are here only.
     pub archived: Option<Archived>,
     /// What only an ingestion node has.
@@ -68,7 +68,7 @@ pub struct IngestionSide {
     /// Legs at other ingestion nodes.
     pub legs_at_owners: Vec<ObservedLeg>,
     /// Healthy distribution nodes.
-    pub distribution: Vec<Candidate>,
+    pub distribution: Vec<Successor>,
     /// Healthy ingestion nodes that have a camera's stream too, and deliver it.
     pub owners: BTreeMap<StreamName, Owner>,
     /// Workers that still read this node's recordings, or read its cameras and are away: they may want to.
@@ -141,7 +141,7 @@ pub struct Reader {
 
 /// A healthy node that can take over.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
+pub struct Successor {
     pub node: NodeId,
     /// `host:port` of its RTSP server.
     pub rtsp: String,
@@ -151,9 +151,9 @@ pub struct Candidate {
     pub warm: BTreeSet<StreamName>,
 }
 
-impl Candidate {
+impl Successor {
     /// As a worker of this stream is told of it.
-    pub(crate) fn told(&self, stream: &StreamName) -> mtxfleet_wire::Candidate {
-        mtxfleet_wire::Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
+    pub(crate) fn told(&self, stream: &StreamName) -> Candidate {
+        Candidate { node: self.node.clone(), rtsp: self.rtsp.clone(), warm: self.warm.contains(stream) }
     }
 }

@@ -25,12 +25,12 @@
 
 use std::time::Duration;
 
-use mtxfleet_wire::{CameraEnd, CameraSource, Candidate as WireCandidate, LegEnd, LegNotice, MoveReason, StreamName};
+use mtxfleet_wire::{CameraEnd, CameraSource, Candidate, LegEnd, LegNotice, MoveReason, StreamName};
 
 use crate::action::Action;
 use crate::blockers::Blocker;
 use crate::drain::{CANDIDATES_TOLD, Drain};
-use crate::observation::{Candidate, IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner};
+use crate::observation::{IngestionSide, Observation, ObservedCamera, ObservedLeg, Owner, Successor};
 use crate::phase_3_worker_migration::{SpareBandwidth, disconnect_readers, disconnect_some, readers_go_last};
 use crate::ranking::rank;
 use crate::transition::Step;
@@ -215,7 +215,7 @@ impl Orders {
             (progress.asked, progress.asked_once) = (true, true);
             // Who reads here moves there for good; who reads elsewhere only bridges.
             let reason = if leg.at.is_some() { MoveReason::OwnerChanges } else { MoveReason::NodeLeaves };
-            let candidate = WireCandidate { node: owner.node.clone(), rtsp: owner.rtsp.clone(), warm: true };
+            let candidate = Candidate { node: owner.node.clone(), rtsp: owner.rtsp.clone(), warm: true };
             drain.order_of_nodes.insert(stream.clone(), vec![owner.node.clone()]);
             self.ordered.push(notice(leg, vec![candidate], reason));
         }
@@ -240,7 +240,7 @@ impl Orders {
             return Blocker::CannotMove { worker, stream, why };
         }
         if !progress.asked {
-            let mut nodes: Vec<&Candidate> = rank(&stream, &side.distribution);
+            let mut nodes: Vec<&Successor> = rank(&stream, &side.distribution);
             // Where the load balancer sends the stream's readers.
             nodes.sort_by_key(|node| Some(&node.node) != home.as_ref());
             if still_pulled || still_read || nodes.is_empty() || !self.back.carries(leg) {
@@ -256,7 +256,7 @@ impl Orders {
     }
 }
 
-fn notice(leg: &ObservedLeg, candidates: Vec<WireCandidate>, reason: MoveReason) -> LegNotice {
+fn notice(leg: &ObservedLeg, candidates: Vec<Candidate>, reason: MoveReason) -> LegNotice {
     let (worker, stream) = (leg.worker.clone(), leg.stream.clone());
     LegNotice { leg: leg.leg.clone(), worker, stream, candidates, reason }
 }

@@ -13,7 +13,7 @@ use mtxfleet_wire::{Bitrate, LegEnd, LegNotice, Mono};
 use crate::action::Action;
 use crate::blockers::Blocker;
 use crate::drain::Drain;
-use crate::observation::{Candidate, Observation, ObservedLeg};
+use crate::observation::{Observation, ObservedLeg, Successor};
 use crate::transition::Step;
 
 /// Legs under way at once when nobody knows what the other nodes can carry.
@@ -98,7 +98,7 @@ pub(crate) struct SpareBandwidth {
 }
 
 impl SpareBandwidth {
-    pub(crate) fn for_batch(drain: &Drain, candidates: &[Candidate]) -> Self {
+    pub(crate) fn for_batch(drain: &Drain, candidates: &[Successor]) -> Self {
         let spare: Option<u64> = candidates.iter().map(|c| c.spare.map(|spare| spare.0)).sum();
         Self { bandwidth: spare.map(|spare| (spare as f64 * drain.settings.batch) as u64), legs: 0 }
     }

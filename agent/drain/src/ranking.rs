@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use mtxfleet_wire::{NodeId, StreamName, rendezvous_score};
 
-use crate::observation::Candidate;
+use crate::observation::Successor;
 
 /// Nodes for a stream, best first: those that have it open, then by rendezvous hashing on the stream weighted by spare
 /// bandwidth. All legs of one stream get the same order, so that it is pulled from its owner once and not by every
 /// node; different streams spread over the nodes.
 #[must_use]
-pub fn rank<'a>(stream: &StreamName, candidates: &'a [Candidate]) -> Vec<&'a Candidate> {
-    let score = |c: &Candidate| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
-    let mut ranked: Vec<&Candidate> = candidates.iter().collect();
+pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Successor> {
+    let score = |c: &Successor| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
+    let mut ranked: Vec<&Successor> = candidates.iter().collect();
     ranked.sort_by(|a, b| {
         let warm = b.warm.contains(stream).cmp(&a.warm.contains(stream));
         warm.then_with(|| score(b).total_cmp(&score(a)))
@@ -21,7 +21,7 @@ pub fn rank<'a>(stream: &StreamName, candidates: &'a [Candidate]) -> Vec<&'a Can
 }
 
 /// Spare Mbit/s, at least 1: a node that did not say what it carries counts as average, never as idle.
-fn weight(candidate: &Candidate) -> f64 {
+fn weight(candidate: &Successor) -> f64 {
     const UNKNOWN: f64 = 100.0;
     candidate.spare.map_or(UNKNOWN, |spare| spare.0 as f64 / 1e6).max(1.0)
 }
@@ -31,8 +31,8 @@ fn weight(candidate: &Candidate) -> f64 {
 pub(crate) fn keep_order<'a>(
     kept: &mut BTreeMap<StreamName, Vec<NodeId>>,
     stream: &StreamName,
-    candidates: &'a [Candidate],
-) -> Vec<&'a Candidate> {
+    candidates: &'a [Successor],
+) -> Vec<&'a Successor> {
     let ranked = rank(stream, candidates);
     let order = kept.entry(stream.clone()).or_default();
     order.retain(|node| ranked.iter().any(|c| c.node == *node));

@@ -30,7 +30,7 @@ use admission::Request;
 use by_plan::ByPlan;
 use strays::Strays;
 use totals::Totals;
-pub use wishes::{Given, Wish};
+pub use wishes::{Constraints, Wish};
 
 /// Where this node stands between in service and drained.
 #[derive(Debug, Default)]

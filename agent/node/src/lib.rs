@@ -40,14 +40,14 @@ use mtxfleet_wire::{
 };
 
 use cameras::Cameras;
-use drain::{Given, OwnDrain, Saved, Wish};
+use drain::{Constraints, OwnDrain, Saved, Wish};
 use effect::Effect;
 use event::{Event, Via};
 use health::Health;
 use health::availability::{Availabilities, Record};
 use machine::OwnMachine;
 use outbox::Outbox;
-use publishing::{Publishing, Told};
+use publishing::{Parts, Publishing};
 use server::Server;
 pub use settings::NodeSettings;
 use sizing::Sizing;
@@ -320,12 +320,12 @@ impl Node {
     /// One rule for them all.
     fn answer(&mut self, now: Now, wishes: impl IntoIterator<Item = Wish>) {
         for wish in wishes {
-            let given = Given {
+            let constraints = Constraints {
                 is_protected: self.sizing.controls.is_protected(),
                 is_listed_as_ending: self.is_listed_as_ending(),
                 instance_ends: self.sizing.cloud.as_ref().is_some_and(Cloud::ends_now) || self.machine.is_leaving(),
             };
-            self.drain.answer(wish, view!(self, now), given, &mut self.out);
+            self.drain.answer(wish, view!(self, now), constraints, &mut self.out);
         }
     }
 
@@ -417,16 +417,16 @@ impl Node {
 
     /// Whether all is well with the fleet, as far as this node knows.
     fn judge(&mut self, now: Now) {
-        let told = Told { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
+        let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
         let archive_fails = self.archived.as_ref().and_then(|archived| archived.why.as_deref());
-        self.verdict.find_own(view!(self, now), told, &self.publishing.balancers, archive_fails);
-        self.verdict.judge(view!(self, now), told, &mut self.out);
+        self.verdict.find_own(view!(self, now), parts, &self.publishing.balancers, archive_fails);
+        self.verdict.judge(view!(self, now), parts, &mut self.out);
     }
 
     /// The world; gives back all that this turn wants done.
     fn tell(&mut self, now: Now) -> Vec<Effect> {
-        let told = Told { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
-        self.publishing.tell(view!(self, now), told, &mut self.out);
+        let parts = Parts { drain: &self.drain, cameras: &self.cameras, sizing: &self.sizing, health: &self.health };
+        self.publishing.tell(view!(self, now), parts, &mut self.out);
         self.sizing.controls.publish(&mut self.out);
         self.out.take()
     }

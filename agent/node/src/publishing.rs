@@ -88,7 +88,7 @@ fn cameras_may_come(view: View<'_>) -> bool {
 
 /// Parts of the node that the world hears of, and by which the verdict judges.
 #[derive(Debug, Clone, Copy)]
-pub struct Told<'a> {
+pub struct Parts<'a> {
     pub drain: &'a OwnDrain,
     pub cameras: &'a Cameras,
     pub sizing: &'a Sizing,
@@ -102,7 +102,7 @@ impl Publishing {
     }
 
     /// At the end of each turn, with this node's record made anew.
-    pub(super) fn tell(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
+    pub(super) fn tell(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         // Persist, then act: whatever this turn decided is on disk before any of it is done.
         let saved = of.drain.saved();
         if is_news(&mut self.said.saved, &saved) {
@@ -134,7 +134,7 @@ impl Publishing {
     }
 
     /// By gossip.
-    fn tell_members(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
+    fn tell_members(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let me = &view.fleet.me().peer;
         // First: who hears of a stream is not to read it in clear for a moment.
         if let Some(facts) = me.facts.as_ref().filter(|facts| facts.tls != self.said.tls) {
@@ -167,7 +167,7 @@ impl Publishing {
         }
     }
 
-    fn tell_load(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
+    fn tell_load(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let (now, said) = (view.now.mono, &mut self.said);
         let Some(load) = &view.fleet.me().peer.load else { return };
         // What an orchestrator is about to act on is said at once.
@@ -214,7 +214,7 @@ impl Publishing {
     }
 
     /// What MediaMTX here is to have open, and what it must not have.
-    fn tell_server(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
+    fn tell_server(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let warm = neighbours::wanted_warm(view, &of.health.probing.streams);
         if is_news(&mut self.said.warm, &warm) {
             out.push(Effect::KeepWarm(warm));

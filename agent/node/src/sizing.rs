@@ -37,7 +37,7 @@ use super::outbox::Outbox;
 use super::{NodeSettings, View};
 use cloud::{Cloud, Permission};
 use controls::Controls;
-use decisions::{DecisionLog, Made};
+use decisions::{DecisionContext, DecisionLog};
 use fenced::FencedWrites;
 use plans::Plans;
 use renewing::Renewing;
@@ -66,13 +66,13 @@ pub struct Sizing {
     pub cloud: Option<Cloud>,
     /// `None`: this fleet only reports and drains.
     orchestrator: Option<Orchestrator>,
-    last: Option<Last>,
+    last: Option<LastDecision>,
     pub log: DecisionLog,
 }
 
 /// When this node decided last, on what, and when at the latest it decides again.
 #[derive(Debug)]
-struct Last {
+struct LastDecision {
     at: Mono,
     nodes: Vec<NodeView>,
     next: Mono,
@@ -190,7 +190,7 @@ impl Sizing {
             }
         };
         let known = self.known(view);
-        let is_as_before = |last: &Last| last.known == known && now.mono < last.next;
+        let is_as_before = |last: &LastDecision| last.known == known && now.mono < last.next;
         if view.uptime() < SETTLED_AFTER || self.last.as_ref().is_some_and(is_as_before) {
             return;
         }
@@ -199,7 +199,7 @@ impl Sizing {
         let nodes = self.gather(view, &orchestrator, &renewing, token.is_some());
         if self.is_due(now.mono, known, &nodes) {
             let pause = self.decide_on(&nodes, view, token, &mut orchestrator, &renewing, out);
-            self.last = Some(Last { at: now.mono, nodes, next: now.mono + pause, known });
+            self.last = Some(LastDecision { at: now.mono, nodes, next: now.mono + pause, known });
         }
         self.orchestrator = Some(orchestrator);
     }
@@ -226,7 +226,7 @@ impl Sizing {
             cloud.aim(view, size, &steered.decision, orchestrator);
         }
         let pause = steered.decision.agrees_in.unwrap_or(STEER_EVERY).clamp(STEER_AT_MOST_EVERY, STEER_EVERY);
-        let made = Made {
+        let made = DecisionContext {
             role: view.role(),
             by: &view.settings.id,
             token,
@@ -308,7 +308,7 @@ impl Sizing {
         of_cloud.chain(cut_off_nodes(view)).chain(renewing.notes()).collect()
     }
 
-    fn publish(&mut self, now: Mono, made: &Made<'_>, steered: Steered, out: &mut Outbox) {
+    fn publish(&mut self, now: Mono, made: &DecisionContext<'_>, steered: Steered, out: &mut Outbox) {
         let news = self.log.take(made, &steered);
         if let Some(decision) = news {
             decisions::log(decision);

@@ -25,7 +25,7 @@ use mtxfleet_wire::{
 use super::View;
 use super::memory::is_due;
 use super::outbox::Outbox;
-use super::publishing::Told;
+use super::publishing::Parts;
 use kinds::Kind;
 use names::StableNames;
 
@@ -68,7 +68,7 @@ impl Verdict {
     }
 
     /// Once a second. Takes in what is wrong now, and says what is new and what is over, where no other node does that sees the same.
-    pub fn judge(&mut self, view: View<'_>, of: Told<'_>, out: &mut Outbox) {
+    pub fn judge(&mut self, view: View<'_>, of: Parts<'_>, out: &mut Outbox) {
         let now = view.now;
         for (key, (kind, concerned, helps)) in finds::all(view, of) {
             let known = self.known.remove(&key);

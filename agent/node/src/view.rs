@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mtxfleet_drain::Candidate;
+use mtxfleet_drain::Successor;
 use mtxfleet_leader::{Fleet, Member};
 use mtxfleet_wire::{Mono, NodeState, Role};
 
@@ -62,12 +62,12 @@ impl View<'_> {
 
     /// Nodes of a role that can take over from this one.
     #[must_use]
-    pub fn candidates(&self, role: Role) -> Vec<Candidate> {
+    pub fn candidates(&self, role: Role) -> Vec<Successor> {
         let candidate = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;
             let warm = member.peer.streams.iter().filter(|s| s.ready).map(|s| s.name.clone());
             let node = member.peer.node.clone();
-            Some(Candidate { node, rtsp: facts.rtsp.clone(), spare: member.spare(), warm: warm.collect() })
+            Some(Successor { node, rtsp: facts.rtsp.clone(), spare: member.spare(), warm: warm.collect() })
         };
         self.fleet.others_serving(role).filter_map(candidate).collect()
     }

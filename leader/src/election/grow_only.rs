@@ -36,7 +36,7 @@ pub enum NotGrowing {
 
 /// The other nodes, as far as they matter here.
 #[derive(Debug, Default)]
-pub(super) struct Crowd {
+pub(super) struct Quorum {
     /// When Redis last answered.
     reached: Option<Mono>,
     /// When it first did not since then, and when last.
@@ -55,7 +55,7 @@ pub(super) struct Crowd {
     before_me: Option<NodeId>,
 }
 
-impl Crowd {
+impl Quorum {
     pub(super) fn reached(&mut self, now: Mono) {
         self.reached = Some(now);
         self.silent = None;

@@ -90,7 +90,7 @@ fn a_term_is_acted_on_only_when_it_is_on_disk_and_a_disk_that_refuses_frees_the_
     let mut election = election();
     let order = ask(&mut election, 0);
     election.answered(at(10), order.number, granted(1));
-    assert_eq!(election.duty(at(10)), Duty::Idle(Why::Saving));
+    assert_eq!(election.duty(at(10)), Duty::Idle(IdleReason::Saving));
     assert!(!election.accepts(ROLE, token(1, ME)));
     let terms = election.to_save(at(10)).expect("a new term");
     assert_eq!(election.to_save(at(11)), None, "it is being written");
@@ -135,7 +135,7 @@ fn a_node_that_leaves_service_or_stops_gives_the_lease_back_at_once() {
     let mut election = leader();
     let orders = election.tick(at(100), NodeState::Draining);
     assert_eq!(orders.iter().map(|order| order.ask).collect::<Vec<_>>(), [LeaseAsk::Release { epoch: 1 }]);
-    assert_eq!(election.duty(at(100)), Duty::Idle(Why::NotInService(NodeState::Draining)));
+    assert_eq!(election.duty(at(100)), Duty::Idle(IdleReason::NotInService(NodeState::Draining)));
     assert_eq!((election.report(at(100)).lease, election.wake()), (None, None));
     let mut election = leader();
     assert_eq!(election.stop(at(100))[0].ask, LeaseAsk::Release { epoch: 1 });
@@ -207,7 +207,7 @@ fn after_redis_lost_its_past_a_holder_waits_one_ttl_before_it_acts() {
         let renewal = ask(&mut election, ms);
         election.answered(at(ms + 10), renewal.number, granted(9));
     }
-    assert!(matches!(election.duty(at(6_009)), Duty::Idle(Why::WaitingOut { .. })));
+    assert!(matches!(election.duty(at(6_009)), Duty::Idle(IdleReason::WaitingOut { .. })));
     assert!(is_acting(&election, 6_010));
 }
 
@@ -269,7 +269,7 @@ fn without_redis_the_first_of_a_majority_lets_the_cluster_grow_and_nobody_else()
     let (silent, z) = (TermsReport::default(), id("z"));
     let alone = |alive| Neighbour { alive, ..neighbour(&z, &silent) };
     assert_eq!(without_redis(&mut election(), 20_000, &[alone(true)]), Duty::GrowOnly { token: None });
-    let no = |not| Duty::Idle(Why::NoRedis(not));
+    let no = |not| Duty::Idle(IdleReason::NoRedis(not));
     let half = NotGrowing::NoMajority { alive: 1, known: 2 };
     assert_eq!(without_redis(&mut election(), 20_000, &[alone(false)]), no(half));
     let a = id("a");
@@ -284,7 +284,7 @@ fn without_redis_the_first_of_a_majority_lets_the_cluster_grow_and_nobody_else()
     let sees = Neighbour { reaches_redis: true, ..neighbour(&z, &silent) };
     assert_eq!(without_redis(&mut election(), 20_000, &[sees]), no(NotGrowing::AnotherReachesRedis(id("z"))));
     let soon = without_redis(&mut election(), 8_000, &[alone(true)]);
-    assert!(matches!(soon, Duty::Idle(Why::NoRedis(NotGrowing::LeaseMayLive(_)))), "{soon:?}");
+    assert!(matches!(soon, Duty::Idle(IdleReason::NoRedis(NotGrowing::LeaseMayLive(_)))), "{soon:?}");
 }
 
 #[test]
@@ -304,20 +304,20 @@ fn a_half_that_is_cut_off_does_not_find_itself_whole_when_gossip_forgets_the_oth
     without_redis(&mut election, 20_000, &lost);
     election.hear(at(20_000), &[]);
     let why = NotGrowing::NoMajority { alive: 1, known: 3 };
-    assert_eq!(election.duty(at(20_000)), Duty::Idle(Why::NoRedis(why)));
+    assert_eq!(election.duty(at(20_000)), Duty::Idle(IdleReason::NoRedis(why)));
 }
 
 #[test]
 fn whoever_was_frozen_looks_again_before_it_lets_anything_grow() {
     let mut fresh = election();
-    fresh.crowd.reached(at(0));
-    fresh.crowd.not_reached(at(0));
-    let why = Duty::Idle(Why::NoRedis(NotGrowing::NeverReachedRedis));
+    fresh.quorum.reached(at(0));
+    fresh.quorum.not_reached(at(0));
+    let why = Duty::Idle(IdleReason::NoRedis(NotGrowing::NeverReachedRedis));
     assert_eq!(fresh.duty(at(20_000)), why, "the registry was not read");
     let mut election = election();
     without_redis(&mut election, 8_000, &[]);
     let thawed = election.duty(at(40_000));
-    assert_eq!(thawed, Duty::Idle(Why::NoRedis(NotGrowing::NotKnown)));
+    assert_eq!(thawed, Duty::Idle(IdleReason::NoRedis(NotGrowing::NotKnown)));
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn an_agent_that_may_not_lead_asks_nothing_and_still_keeps_the_terms() {
     let settings = ElectionSettings { candidate: false, ..ElectionSettings::default() };
     let mut election = Election::new(ROLE, id("me"), ME, settings, Terms::default());
     assert!(tick(&mut election, 0).is_empty() && election.wake().is_none());
-    assert_eq!(election.duty(at(0)), Duty::Idle(Why::NotACandidate));
+    assert_eq!(election.duty(at(0)), Duty::Idle(IdleReason::NotACandidate));
     election.hear_token(ROLE, token(2, OTHER));
     save(&mut election, 0);
     assert!(election.accepts(ROLE, token(2, OTHER)));

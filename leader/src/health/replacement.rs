@@ -8,7 +8,7 @@
 //! | a dead member with an instance | [`ReplaceReason::Dead`] | `settle` |
 //! | a member that asks for it | [`ReplaceReason::Hopeless`] | `settle`, and once it is drained where its server works |
 //! | an instance that no agent speaks for | [`ReplaceReason::NeverJoined`] | its boot deadline |
-//! | an agent whose instance is not in the group | [`Verdict::strays`]: said, never ended | at once |
+//! | an agent whose instance is not in the group | [`Replacements::strays`]: said, never ended | at once |
 //! | a member whose machine has another node that lives | nothing | |
 //! | an instance whose node was protected, or drained to be kept, when it fell silent | nothing | |
 //!
@@ -115,7 +115,7 @@ pub enum Postponed {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Replacements {
     /// Instances that others are to take the place of, again and again until the group no longer counts them.
     pub replace: BTreeMap<InstanceId, ReplaceReason>,
     /// By instance, or by node where none is known.
@@ -124,7 +124,7 @@ pub struct Verdict {
     pub strays: BTreeSet<NodeId>,
 }
 
-impl Verdict {
+impl Replacements {
     /// Instances to end now: of those to be replaced, the ones that serve nobody.
     #[must_use]
     pub fn to_end(&self) -> BTreeSet<InstanceId> {
@@ -212,8 +212,8 @@ impl Replacer {
     }
 
     /// `members` are all of the fleet, this node among them; `group` is the newest complete listing, if there is one.
-    pub fn judge(&mut self, now: Mono, role: Role, members: &[Assessed<'_>], group: Option<&Group>) -> Verdict {
-        let mut verdict = Verdict::default();
+    pub fn judge(&mut self, now: Mono, role: Role, members: &[Assessed<'_>], group: Option<&Group>) -> Replacements {
+        let mut verdict = Replacements::default();
         let mine: Vec<Assessed<'_>> = members.iter().copied().filter(|seen| seen.member.is_of(role)).collect();
         let mut wanted = Vec::new();
         for seen in &mine {

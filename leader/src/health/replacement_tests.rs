@@ -56,13 +56,13 @@ fn group(names: &[&str]) -> Group {
 }
 
 /// Judged at once, and again when it has settled.
-fn judge(replacer: &mut Replacer, second: u64, members: &[Member], group: Option<&Group>) -> Verdict {
+fn judge(replacer: &mut Replacer, second: u64, members: &[Member], group: Option<&Group>) -> Replacements {
     let at = |seconds| Mono(Duration::from_secs(seconds));
     replacer.judge(at(second), Role::Distribution, &seen(members), group);
     replacer.judge(at(second + 5), Role::Distribution, &seen(members), group)
 }
 
-fn replaced(verdict: &Verdict) -> Vec<&str> {
+fn replaced(verdict: &Replacements) -> Vec<&str> {
     verdict.replace.keys().map(InstanceId::as_str).collect()
 }
 
@@ -87,15 +87,15 @@ fn a_dead_node_is_replaced_once_that_has_settled_and_on_and_on_until_its_instanc
     let members = [member("a"), member("b"), member("c"), dead("d")];
     let all = group(&["a", "b", "c", "d"]);
     let at = |seconds| Mono(Duration::from_secs(seconds));
-    assert_eq!(replacer.judge(at(0), Role::Distribution, &seen(&members), Some(&all)), Verdict::default());
+    assert_eq!(replacer.judge(at(0), Role::Distribution, &seen(&members), Some(&all)), Replacements::default());
     let verdict = replacer.judge(at(5), Role::Distribution, &seen(&members), Some(&all));
     assert_eq!(verdict.replace[&instance_id("d")], ReplaceReason::Dead { node: id("d") });
     assert_eq!(replaced(&replacer.judge(at(6), Role::Distribution, &seen(&members), Some(&all))), ["i-d"], "absolute");
     let gone = group(&["a", "b", "c"]);
-    assert_eq!(replacer.judge(at(7), Role::Distribution, &seen(&members), Some(&gone)), Verdict::default());
+    assert_eq!(replacer.judge(at(7), Role::Distribution, &seen(&members), Some(&gone)), Replacements::default());
     let mut ending = all;
     ending.instances[3].state = InstanceState::Ending;
-    assert_eq!(replacer.judge(at(8), Role::Distribution, &seen(&members), Some(&ending)), Verdict::default());
+    assert_eq!(replacer.judge(at(8), Role::Distribution, &seen(&members), Some(&ending)), Replacements::default());
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_node_that_stalls_and_comes_back_is_not_replaced_nor_is_a_suspect() {
     let all = group(&["a", "b", "c"]);
     let suspect = taken_for(Liveness::Suspect, member("c"));
     let members = [member("a"), member("b"), suspect];
-    assert_eq!(judge(&mut replacer, 0, &members, Some(&all)), Verdict::default());
+    assert_eq!(judge(&mut replacer, 0, &members, Some(&all)), Replacements::default());
     replacer.judge(
         Mono(Duration::from_secs(20)),
         Role::Distribution,
@@ -112,12 +112,12 @@ fn a_node_that_stalls_and_comes_back_is_not_replaced_nor_is_a_suspect() {
         Some(&all),
     );
     let back = [member("a"), member("b"), member("c")];
-    assert_eq!(judge(&mut replacer, 21, &back, Some(&all)), Verdict::default());
+    assert_eq!(judge(&mut replacer, 21, &back, Some(&all)), Replacements::default());
     let again = [member("a"), member("b"), dead("c")];
     let at = Mono(Duration::from_secs(30));
     assert_eq!(
         replacer.judge(at, Role::Distribution, &seen(&again), Some(&all)),
-        Verdict::default(),
+        Replacements::default(),
         "from the beginning"
     );
 }
@@ -215,14 +215,18 @@ fn an_instance_that_no_agent_speaks_for_is_replaced_after_its_boot_deadline() {
     let mut all = group(&["a", "b"]);
     all.instances.push(instance("x", 299));
     let members = [member("a"), member("b")];
-    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Verdict::default());
+    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Replacements::default());
     all.instances[2].age = Some(Duration::from_secs(300));
     let verdict = judge(&mut replacer(), 0, &members, Some(&all));
     assert_eq!(verdict.replace[&instance_id("x")], ReplaceReason::NeverJoined { seconds: 300 });
     all.instances[2].state = InstanceState::Launching;
-    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Verdict::default(), "the cloud is still at it");
+    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Replacements::default(), "the cloud is still at it");
     all.instances[2] = Instance { age: None, ..instance("x", 0) };
-    assert_eq!(judge(&mut replacer(), 0, &members, Some(&all)), Verdict::default(), "its age is unknown, not great");
+    assert_eq!(
+        judge(&mut replacer(), 0, &members, Some(&all)),
+        Replacements::default(),
+        "its age is unknown, not great"
+    );
 }
 
 #[test]

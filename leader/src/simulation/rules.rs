@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mtxfleet_wire::Mono;
 
-use super::{Look, Rule, Wish};
+use super::{Look, Resize, Rule};
 use crate::engine::{Engine, Load, Metric, MetricRule, Outcome, Snapshot};
 
 /// mtxfleet's own engine, as the agents run it.
@@ -22,10 +22,10 @@ impl Own {
 }
 
 impl Rule for Own {
-    fn wish(&mut self, now: Mono, seen: Look) -> Wish {
+    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
         let policy = self.engine.policy();
         if policy.dry_run {
-            return Wish::default();
+            return Resize::default();
         }
         let load = |rule: &MetricRule| {
             let figure = match rule.metric {
@@ -46,17 +46,17 @@ impl Rule for Own {
             ..Snapshot::default()
         };
         match self.engine.decide(now, &snapshot).outcome {
-            Outcome::Nothing => Wish::default(),
-            Outcome::Grow { cancel, launch } => Wish { cancel, launch, drain: 0 },
-            Outcome::Shrink { drain } => Wish { drain, ..Wish::default() },
+            Outcome::Nothing => Resize::default(),
+            Outcome::Grow { cancel, launch } => Resize { cancel, launch, drain: 0 },
+            Outcome::Shrink { drain } => Resize { drain, ..Resize::default() },
         }
     }
 }
 
 /// From the present size to `desired`.
-fn towards(desired: u32, seen: Look) -> Wish {
+fn towards(desired: u32, seen: Look) -> Resize {
     let size = seen.serving + seen.launching;
-    Wish { cancel: 0, launch: desired.saturating_sub(size), drain: size.saturating_sub(desired) }
+    Resize { cancel: 0, launch: desired.saturating_sub(size), drain: size.saturating_sub(desired) }
 }
 
 /// Kubernetes' Horizontal Pod Autoscaler with its defaults: every 15 s, tolerance 0.1, 300 s window down, at most double
@@ -105,9 +105,9 @@ impl Hpa {
 }
 
 impl Rule for Hpa {
-    fn wish(&mut self, now: Mono, seen: Look) -> Wish {
+    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
         if now < self.next {
-            return Wish::default();
+            return Resize::default();
         }
         self.next = now + Self::PERIOD;
         let size = seen.serving + seen.launching;
@@ -147,14 +147,14 @@ impl TargetTracking {
 }
 
 impl Rule for TargetTracking {
-    fn wish(&mut self, now: Mono, seen: Look) -> Wish {
+    fn wish(&mut self, now: Mono, seen: Look) -> Resize {
         // What is missing is no data point, and moves no alarm.
         if !seen.incomplete {
             self.sum += seen.worth / f64::from(seen.serving.max(1));
             self.samples += 1;
         }
         if now < self.next || self.samples == 0 {
-            return Wish::default();
+            return Resize::default();
         }
         self.next = now + Self::PERIOD;
         let ratio = self.sum / f64::from(self.samples) / self.target;
@@ -170,7 +170,7 @@ impl Rule for TargetTracking {
             self.below = 0;
             return towards(wanted, seen);
         }
-        Wish::default()
+        Resize::default()
     }
 }
 
@@ -179,7 +179,7 @@ impl Rule for TargetTracking {
 pub struct Fixed;
 
 impl Rule for Fixed {
-    fn wish(&mut self, _: Mono, _: Look) -> Wish {
-        Wish::default()
+    fn wish(&mut self, _: Mono, _: Look) -> Resize {
+        Resize::default()
     }
 }

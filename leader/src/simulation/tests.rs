@@ -49,8 +49,8 @@ fn a_week_is_the_same_in_whatever_company_and_spans_tenfold() {
 fn a_launched_node_serves_after_the_lead_and_is_paid_from_its_launch() {
     struct Once;
     impl Rule for Once {
-        fn wish(&mut self, now: Mono, _: Look) -> Wish {
-            Wish { launch: u32::from(now == Mono(STEP)), ..Wish::default() }
+        fn wish(&mut self, now: Mono, _: Look) -> Resize {
+            Resize { launch: u32::from(now == Mono(STEP)), ..Resize::default() }
         }
     }
     let trace = Trace::of(vec![250.0; 10]);

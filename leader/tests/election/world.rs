@@ -481,7 +481,7 @@ impl World {
         };
         let mut growing = matches!(duty, Duty::GrowOnly { .. });
         if defect == Some(Defect::GrowAlone) {
-            growing |= matches!(duty, Duty::Idle(mtxfleet_leader::election::Why::NoRedis(_)));
+            growing |= matches!(duty, Duty::Idle(mtxfleet_leader::election::IdleReason::NoRedis(_)));
         }
         if let Some(token) = node.acted {
             self.judge.acts(number, token, &node.disk)?;

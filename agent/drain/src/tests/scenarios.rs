@@ -8,7 +8,7 @@ use mtxfleet_wire::{
 
 use super::world::{Conduct, LOOK_EVERY, World, candidate, leg};
 use crate::cameras::CameraProgress;
-use crate::{Action, Archived, Candidate, DrainSettings, Observation, Reader};
+use crate::{Action, Archived, DrainSettings, Observation, Reader, Successor};
 
 fn viewers(count: usize) -> Vec<Reader> {
     (0..count).map(|n| Reader { session: format!("viewer-{n}"), stream: "cam1".into() }).collect()
@@ -224,7 +224,7 @@ fn legs_wait_for_a_warm_node_and_then_for_no_longer_than_patience() {
 #[test]
 fn a_leg_is_told_of_few_nodes_and_of_a_warm_one_among_them_however_many_there_are() {
     let mut world = World::new(DrainSettings::default()).with_worker("cam1", Conduct::Moves { after: 1 });
-    let cold: Vec<Candidate> = (2..32).map(|n| candidate(&format!("dist-{n}"), Some(1_000_000_000), &[])).collect();
+    let cold: Vec<Successor> = (2..32).map(|n| candidate(&format!("dist-{n}"), Some(1_000_000_000), &[])).collect();
     world.candidates = cold;
     world.look();
     let notices = |world: &World| -> Vec<LegNotice> {

@@ -8,7 +8,7 @@ use mtxfleet_wire::{
     Bitrate, DrainId, DrainRecord, LegId, Mono, NodeId, StitchCounters, StreamName, UnixMillis, WorkerId, WorkerReport,
 };
 
-use crate::{Action, Archived, Candidate, Drain, DrainSettings, Observation, ObservedLeg, Order, Polls, Reader};
+use crate::{Action, Archived, Drain, DrainSettings, Observation, ObservedLeg, Order, Polls, Reader, Successor};
 
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -39,7 +39,7 @@ pub(super) struct World {
     /// Each balancer polls at every so many looks; 0: never again.
     pub(super) pollers: BTreeMap<String, u32>,
     pub(super) polls: BTreeMap<String, Polls>,
-    pub(super) candidates: Vec<Candidate>,
+    pub(super) candidates: Vec<Successor>,
     pub(super) server_up: bool,
     pub(super) archived: Option<Archived>,
     pub(super) newcomers_until: Option<Mono>,
@@ -59,8 +59,8 @@ pub(super) fn leg(n: usize, stream: &str) -> ObservedLeg {
     }
 }
 
-pub(super) fn candidate(name: &str, spare: Option<u64>, warm: &[&str]) -> Candidate {
-    Candidate {
+pub(super) fn candidate(name: &str, spare: Option<u64>, warm: &[&str]) -> Successor {
+    Successor {
         node: NodeId::new(name).expect("valid"),
         rtsp: format!("{name}:8554"),
         spare: spare.map(Bitrate),

@@ -46,12 +46,12 @@ const HANGS_UP_WITHIN: Duration = Duration::from_millis(300);
 
 /// By name, what the inventory says of each camera by its hash.
 #[derive(Debug, Default)]
-pub struct Asking(BTreeMap<StreamName, Silent>);
+pub struct Asking(BTreeMap<StreamName, SilentCamera>);
 
 #[derive(Debug)]
-struct Silent {
+struct SilentCamera {
     hash: String,
-    state: State,
+    state: Stage,
     why: Option<CameraFault>,
     since: Mono,
     /// It delivered until then.
@@ -69,7 +69,7 @@ struct Silent {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Stage {
     Tried { since: Mono, until: Mono },
     Spared { until: Mono },
     Asked { since: Mono },
@@ -111,25 +111,27 @@ impl Asking {
         for seen in cameras.values().filter(|seen| seen.is_silent()) {
             let hung_up = delivered(seen.stream);
             let until = if hung_up { looked } else { now + ASKED_AFTER };
-            let new = || Silent { hung_up, ..Silent::new(now, seen.hash, State::Tried { since: now, until }) };
+            let new =
+                || SilentCamera { hung_up, ..SilentCamera::new(now, seen.hash, Stage::Tried { since: now, until }) };
             self.0.entry(seen.stream.clone()).or_insert_with(new);
         }
-        let leaves = |(stream, camera): &(&StreamName, &Silent)| camera.is_held() && in_mediamtx.contains(*stream);
+        let leaves =
+            |(stream, camera): &(&StreamName, &SilentCamera)| camera.is_held() && in_mediamtx.contains(*stream);
         let mut slots = AT_ONCE.saturating_sub(self.0.iter().filter(leaves).count());
         for (stream, camera) in &mut self.0 {
             match camera.state {
                 // MediaMTX may have much to do before it tries.
-                State::Tried { since, until } if cameras.get(stream).is_some_and(|seen| seen.available.is_none()) => {
-                    camera.state = State::Tried { since, until: until.max(now + ASKED_AFTER) };
+                Stage::Tried { since, until } if cameras.get(stream).is_some_and(|seen| seen.available.is_none()) => {
+                    camera.state = Stage::Tried { since, until: until.max(now + ASKED_AFTER) };
                 }
-                State::Tried { until, .. }
+                Stage::Tried { until, .. }
                     if until <= looked && slots > 0 && cameras.get(stream).is_some_and(CameraState::is_silent) =>
                 {
                     slots -= 1;
-                    camera.state = State::Spared { until: now };
+                    camera.state = Stage::Spared { until: now };
                     camera.is_connected = !camera.starts(now);
                 }
-                State::Asked { since } if now.since(since) >= FORGOTTEN_AFTER => camera.is_tried(now, AGAIN_AFTER),
+                Stage::Asked { since } if now.since(since) >= FORGOTTEN_AFTER => camera.is_tried(now, AGAIN_AFTER),
                 _ => {}
             }
         }
@@ -145,12 +147,12 @@ impl Asking {
         hash: &str,
         logs_in_like: impl Fn(&StreamName) -> bool,
     ) {
-        let is_refused = |camera: &Silent| camera.why == Some(CameraFault::Password);
+        let is_refused = |camera: &SilentCamera| camera.why == Some(CameraFault::Password);
         let refused = self.0.iter().find(|(other, camera)| is_refused(camera) && logs_in_like(other));
-        let mut new = Silent { in_vain, ..Silent::new(from, hash, State::Spared { until: from }) };
-        if let Some((_, Silent { state: State::Spared { until }, in_vain, why, .. })) = refused {
+        let mut new = SilentCamera { in_vain, ..SilentCamera::new(from, hash, Stage::Spared { until: from }) };
+        if let Some((_, SilentCamera { state: Stage::Spared { until }, in_vain, why, .. })) = refused {
             let until = (*until + FORGOTTEN_AFTER).min(from + AGAIN_AFTER);
-            (new.state, new.in_vain, new.why) = (State::Spared { until }, *in_vain, *why);
+            (new.state, new.in_vain, new.why) = (Stage::Spared { until }, *in_vain, *why);
         }
         self.0.insert(stream.clone(), new);
     }
@@ -161,25 +163,25 @@ impl Asking {
 
     /// Cameras whose login is tried in MediaMTX's place, or was refused.
     pub fn held(&self) -> impl Iterator<Item = &StreamName> {
-        let is_held = |camera: &Silent| camera.is_held() && camera.why != Some(CameraFault::Forbidden);
+        let is_held = |camera: &SilentCamera| camera.is_held() && camera.why != Some(CameraFault::Forbidden);
         self.0.iter().filter(move |(_, camera)| is_held(camera)).map(|(stream, _)| stream)
     }
 
     /// Cameras that have taken their login, and have not delivered for long.
     pub fn let_in(&self) -> impl Iterator<Item = &StreamName> {
-        let is_let_in = |camera: &Silent| camera.why == Some(CameraFault::SendsNothing);
+        let is_let_in = |camera: &SilentCamera| camera.why == Some(CameraFault::SendsNothing);
         self.0.iter().filter(move |(_, camera)| is_let_in(camera)).map(|(stream, _)| stream)
     }
 
     /// Whether it has just taken its login: it may deliver in a moment.
     pub fn was_let_in(&self, now: Mono, stream: &StreamName) -> bool {
-        let is_new = |state| matches!(state, State::Tried { since, .. } if now.since(since) < AGAIN_AFTER);
+        let is_new = |state| matches!(state, Stage::Tried { since, .. } if now.since(since) < AGAIN_AFTER);
         self.0.get(stream).is_some_and(|camera| camera.why == Some(CameraFault::SendsNothing) && is_new(camera.state))
     }
 
     /// Whether MediaMTX must not try this camera now.
     pub fn holds(&self, stream: &StreamName) -> bool {
-        self.0.get(stream).is_some_and(Silent::is_held)
+        self.0.get(stream).is_some_and(SilentCamera::is_held)
     }
 
     /// Whether one that has just hung up may be back at any moment.
@@ -200,10 +202,10 @@ impl Asking {
         for (stream, camera) in &self.0 {
             match camera.state {
                 // Channels without a camera keep those from nothing that delivered until now.
-                State::Asked { since } if now.since(since) < REFUSES_WITHIN => {
+                Stage::Asked { since } if now.since(since) < REFUSES_WITHIN => {
                     asked.push((stream.clone(), camera.hung_up));
                 }
-                State::Spared { until }
+                Stage::Spared { until }
                     if until <= now && !in_mediamtx.contains(stream) && may_ask(stream, now.since(camera.away)) =>
                 {
                     due.push((until, stream.clone()));
@@ -216,7 +218,7 @@ impl Asking {
         for (_, stream) in due {
             let Some(camera) = self.0.get_mut(&stream) else { continue };
             if !asked.iter().any(|(other, hung_up)| *hung_up == camera.hung_up && log_in_alike(&stream, other)) {
-                camera.state = State::Asked { since: now };
+                camera.state = Stage::Asked { since: now };
                 let was_connected = std::mem::take(&mut camera.is_connected);
                 asked.push((stream.clone(), camera.hung_up));
                 taken.push((stream, if was_connected { HANGS_UP_WITHIN } else { Duration::ZERO }));
@@ -227,17 +229,17 @@ impl Asking {
 
     /// True: the camera answers as it should, and MediaMTX is to try it anew.
     pub fn answered(&mut self, now: Mono, stream: &StreamName, hash: &str, answer: Result<(), CameraFault>) -> bool {
-        let is_asked = |camera: &&mut Silent| camera.hash == hash && matches!(camera.state, State::Asked { .. });
+        let is_asked = |camera: &&mut SilentCamera| camera.hash == hash && matches!(camera.state, Stage::Asked { .. });
         let Some(camera) = self.0.get_mut(stream).filter(is_asked) else { return false };
         (camera.why, camera.is_heard) = (Some(answer.err().unwrap_or(CameraFault::SendsNothing)), false);
         match answer {
             Err(fault) if fault.is_about_login() => {
                 camera.in_vain += 1;
-                camera.state = State::Spared { until: now + pause(camera.in_vain) };
+                camera.state = Stage::Spared { until: now + pause(camera.in_vain) };
             }
             Err(_) if camera.starts(now) => {
                 let pause = FIRST_PAUSE.max(now.since(camera.since) / 2);
-                camera.state = State::Spared { until: now + pause };
+                camera.state = Stage::Spared { until: now + pause };
             }
             // MediaMTX may understand it all the same, and goes on should this agent not.
             _ => {
@@ -257,12 +259,12 @@ impl Asking {
         others: impl Iterator<Item = &'a StreamName>,
         at_once: bool,
     ) {
-        let Some(Silent { state: State::Spared { until }, in_vain, .. }) = self.0.get(refused) else { return };
+        let Some(SilentCamera { state: Stage::Spared { until }, in_vain, .. }) = self.0.get(refused) else { return };
         let (until, in_vain) = (*until, *in_vain);
         let waits = |stream: &&StreamName| {
             // The login of these was taken.
             let is_let_in = |why| matches!(why, Some(CameraFault::SendsNothing | CameraFault::NoSuchStream));
-            let waits = |camera: &Silent| !matches!(camera.state, State::Asked { .. }) && !is_let_in(camera.why);
+            let waits = |camera: &SilentCamera| !matches!(camera.state, Stage::Asked { .. }) && !is_let_in(camera.why);
             self.0.get(*stream).is_some_and(waits)
         };
         let others: BTreeSet<StreamName> = others.filter(waits).cloned().collect();
@@ -272,7 +274,7 @@ impl Asking {
         if at_once && last.is_some() {
             for stream in &others {
                 let before = [last, middle].iter().take_while(|first| **first != Some(stream)).count() as u32;
-                let state = State::Spared { until: now + REFUSES_WITHIN * before };
+                let state = Stage::Spared { until: now + REFUSES_WITHIN * before };
                 self.0.get_mut(stream).into_iter().for_each(|camera| (camera.state, camera.in_vain) = (state, in_vain));
             }
             return;
@@ -283,7 +285,7 @@ impl Asking {
             if let Some(camera) = self.0.get_mut(stream) {
                 let until = if *stream == next { until } else { until + FORGOTTEN_AFTER };
                 (camera.state, camera.in_vain, camera.why) =
-                    (State::Spared { until }, in_vain, Some(CameraFault::Password));
+                    (Stage::Spared { until }, in_vain, Some(CameraFault::Password));
             }
         }
     }
@@ -291,8 +293,8 @@ impl Asking {
     /// The login of these was taken: MediaMTX tries them. Those that were refused only where one that was refused itself is let in now.
     pub fn try_again<'a>(&mut self, now: Mono, streams: impl Iterator<Item = &'a StreamName>, with_refused: bool) {
         for stream in streams {
-            let is_meant = |camera: &&mut Silent| {
-                matches!(camera.state, State::Spared { .. }) && (with_refused || !camera.is_refused())
+            let is_meant = |camera: &&mut SilentCamera| {
+                matches!(camera.state, Stage::Spared { .. }) && (with_refused || !camera.is_refused())
             };
             self.0.get_mut(stream).filter(is_meant).into_iter().for_each(|camera| camera.is_tried(now, ASKED_AFTER));
         }
@@ -300,7 +302,7 @@ impl Asking {
 
     /// Those that are to be asked now.
     pub fn due(&self, now: Mono) -> Vec<StreamName> {
-        let is_due = |camera: &Silent| matches!(camera.state, State::Spared { until } if until <= now);
+        let is_due = |camera: &SilentCamera| matches!(camera.state, Stage::Spared { until } if until <= now);
         self.0.iter().filter(|(_, camera)| is_due(camera)).map(|(stream, _)| stream.clone()).collect()
     }
 
@@ -309,7 +311,7 @@ impl Asking {
         if let Some(camera) = self.0.get_mut(stream).filter(|camera| now.since(camera.since) < HEEDED_FOR) {
             // The other node may be about to hear that this was about one camera.
             let until = now + if camera.is_heard { FORGOTTEN_AFTER } else { HEARD_AGAIN_AFTER };
-            camera.state = State::Spared { until };
+            camera.state = Stage::Spared { until };
             (camera.why, camera.is_heard, camera.in_vain) = (Some(CameraFault::Password), true, 2);
         }
     }
@@ -317,14 +319,14 @@ impl Asking {
     /// No login was tried: the camera was away. MediaMTX is not to try one that nobody has seen working.
     pub fn ask_again(&mut self, now: Mono, stream: &StreamName) {
         if let Some(camera) = self.0.get_mut(stream).filter(|camera| !camera.is_held()) {
-            camera.state = State::Spared { until: now + ASKED_AFTER };
+            camera.state = Stage::Spared { until: now + ASKED_AFTER };
             (camera.in_vain, camera.away) = (camera.in_vain.saturating_sub(1), now);
         }
     }
 
     /// Cameras whose device has refused this agent, or another of its cameras.
     pub fn refused_here(&self) -> impl Iterator<Item = &StreamName> {
-        let is_refused = |camera: &Silent| camera.why == Some(CameraFault::Password) && !camera.is_heard;
+        let is_refused = |camera: &SilentCamera| camera.why == Some(CameraFault::Password) && !camera.is_heard;
         self.0.iter().filter(move |(_, camera)| is_refused(camera)).map(|(stream, _)| stream)
     }
 
@@ -334,7 +336,7 @@ impl Asking {
     }
 
     pub fn is_refused(&self, stream: &StreamName) -> bool {
-        self.0.get(stream).is_some_and(Silent::is_refused)
+        self.0.get(stream).is_some_and(SilentCamera::is_refused)
     }
 
     pub fn has_answered(&self, stream: &StreamName) -> bool {
@@ -349,7 +351,7 @@ impl Asking {
     /// `None` also for a moment after it has answered as it should: MediaMTX is about to get something.
     pub fn why(&self, now: Mono, stream: &StreamName) -> Option<CameraFault> {
         let camera = self.0.get(stream)?;
-        let is_new = matches!(camera.state, State::Tried { since, .. } if now.since(since) < ASKED_AFTER);
+        let is_new = matches!(camera.state, Stage::Tried { since, .. } if now.since(since) < ASKED_AFTER);
         camera.why.filter(|why| !(is_new && *why == CameraFault::SendsNothing))
     }
 
@@ -358,8 +360,8 @@ impl Asking {
     }
 }
 
-impl Silent {
-    fn new(now: Mono, hash: &str, state: State) -> Self {
+impl SilentCamera {
+    fn new(now: Mono, hash: &str, state: Stage) -> Self {
         let (why, hung_up, back, is_connected, in_vain, is_heard) = Default::default();
         Self {
             hash: hash.to_owned(),
@@ -377,11 +379,11 @@ impl Silent {
 
     /// MediaMTX is to have no path of it.
     const fn is_held(&self) -> bool {
-        !matches!(self.state, State::Tried { .. })
+        !matches!(self.state, Stage::Tried { .. })
     }
 
     fn is_tried(&mut self, now: Mono, pause: Duration) {
-        self.state = State::Tried { since: now, until: now + pause };
+        self.state = Stage::Tried { since: now, until: now + pause };
     }
 
     fn is_refused(&self) -> bool {
@@ -395,7 +397,7 @@ impl Silent {
     /// Whether it has delivered for a while. A look may be older than MediaMTX's last order.
     fn is_back(&mut self, now: Mono, looked: Mono, delivers: bool) -> bool {
         match self.state {
-            State::Tried { since, .. } if since < looked && delivers => {
+            Stage::Tried { since, .. } if since < looked && delivers => {
                 now.since(*self.back.get_or_insert(now)) >= STEADY
             }
             _ => {

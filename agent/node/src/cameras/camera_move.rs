@@ -3,7 +3,7 @@
 //!
 //! Workers are told as in a drain, too: by Redis, and by every agent, which derives the orders from this node's gossip.
 
-use mtxfleet_drain::{Action, CameraMove, Candidate, IngestionSide, Observation};
+use mtxfleet_drain::{Action, CameraMove, IngestionSide, Observation, Successor};
 use mtxfleet_wire::{Bitrate, DrainId, DrainNotice, EventKind, MoveOrder, NodeState, Role, StreamName, WorkerReport};
 
 use super::Cameras;
@@ -77,7 +77,7 @@ impl Cameras {
 }
 
 /// The next owners, with this node's part of what they can carry: each node that hands cameras over takes as much.
-fn next_owners_in_part(view: View<'_>, side: &IngestionSide) -> Vec<Candidate> {
+fn next_owners_in_part(view: View<'_>, side: &IngestionSide) -> Vec<Successor> {
     // This one has not said it yet, where it has just begun.
     let nodes =
         view.fleet.everyone_alive().filter(|member| member.peer.moves.is_some() || view.is_me(member)).count() as u64;

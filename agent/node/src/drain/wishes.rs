@@ -45,7 +45,7 @@ pub enum Wish {
 
 /// What the answer depends on, beside what every part sees.
 #[derive(Debug, Clone, Copy)]
-pub struct Given {
+pub struct Constraints {
     /// An operator wants it kept.
     pub is_protected: bool,
     /// In the cloud's list it is on its way out.
@@ -87,7 +87,7 @@ impl OwnDrain {
     }
 
     /// The one rule for all who want something of this node.
-    pub(crate) fn answer(&mut self, wish: Wish, view: View<'_>, given: Given, out: &mut Outbox) {
+    pub(crate) fn answer(&mut self, wish: Wish, view: View<'_>, constraints: Constraints, out: &mut Outbox) {
         let now = view.now;
         let because = |reason| DrainOrder { reason, ..DrainOrder::default() };
         match wish {
@@ -102,7 +102,7 @@ impl OwnDrain {
                 self.leave(Some(ticket), order, None, view, out);
             }
             Wish::Admission { drain, answer } => self.admission_answered(&drain, answer, view, out),
-            Wish::DrainByPlan { .. } if given.is_protected => {
+            Wish::DrainByPlan { .. } if constraints.is_protected => {
                 self.by_plan.decline(now.mono, "it is protected");
             }
             Wish::DrainByPlan { plan, token, reason } => {
@@ -122,18 +122,18 @@ impl OwnDrain {
                 }
             }
             Wish::StayByOperator { ticket } => {
-                let answer = self.stay(view, given, out);
+                let answer = self.stay(view, constraints, out);
                 if let Err(refusal) = &answer {
                     tracing::warn!("an operator wants the node back in service, and that is refused: {refusal}");
                 }
                 out.extend(ticket.map(|ticket| Effect::Answer { ticket, answer }));
             }
-            Wish::StayByPlan | Wish::StayForAnother | Wish::StayByCloud { .. } if given.instance_ends => {}
+            Wish::StayByPlan | Wish::StayForAnother | Wish::StayByCloud { .. } if constraints.instance_ends => {}
             Wish::StayByPlan => _ = self.cancel("no plan wants it any more", view, out),
             Wish::StayForAnother => _ = self.cancel("another began earlier, and too few would be left", view, out),
             Wish::StayByCloud { .. } if self.state != NodeState::Offline => {}
             // Or it would be drained for its place in that list again, without end.
-            Wish::StayByCloud { why } if self.was_by_hand() || given.is_listed_as_ending => {
+            Wish::StayByCloud { why } if self.was_by_hand() || constraints.is_listed_as_ending => {
                 tracing::warn!(
                     why,
                     "the cloud does not let this instance end: it stays, drained, until `mtxfleet undrain`"
@@ -152,7 +152,7 @@ impl OwnDrain {
         }
     }
 
-    fn stay(&mut self, view: View<'_>, given: Given, out: &mut Outbox) -> Result<DrainView, DrainRefusal> {
+    fn stay(&mut self, view: View<'_>, constraints: Constraints, out: &mut Outbox) -> Result<DrainView, DrainRefusal> {
         let now = view.now;
         if let Some(pending) = self.pending.take() {
             let withdrawn = DrainView::in_no_phase(pending.order.drain.clone(), pending.order.node.clone(), now.wall);
@@ -160,7 +160,7 @@ impl OwnDrain {
             self.by_plan.decline(now.mono, "an operator withdrew its drain");
             return Ok(withdrawn);
         }
-        if given.instance_ends {
+        if constraints.instance_ends {
             return Err(DrainRefusal::InstanceEnds);
         }
         if self.state == NodeState::Offline {

@@ -27,7 +27,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// Under which circumstances a decision was made.
 #[derive(Debug)]
-pub struct Made<'a> {
+pub struct DecisionContext<'a> {
     pub role: Role,
     pub by: &'a NodeId,
     /// Of the term; `None` without one.
@@ -39,7 +39,7 @@ pub struct Made<'a> {
     pub notes: Vec<Note>,
 }
 
-impl Made<'_> {
+impl DecisionContext<'_> {
     fn epoch(&self) -> Option<u64> {
         self.token.map(|token| token.epoch)
     }
@@ -80,7 +80,7 @@ struct Kind {
 
 impl DecisionLog {
     /// Gives the entry back that it began, when it is not as the one before.
-    pub fn take(&mut self, made: &Made<'_>, steered: &Steered) -> Option<&DecisionView> {
+    pub fn take(&mut self, made: &DecisionContext<'_>, steered: &Steered) -> Option<&DecisionView> {
         let decision = &steered.decision;
         let outcome = decision.outcome;
         *self.totals.entry((decision.rule.to_string(), outcome.name())).or_default() += 1;
@@ -145,7 +145,7 @@ impl DecisionLog {
     }
 
     /// What the other agents are to hear, when that is due.
-    pub fn report(&mut self, now: Mono, made: &Made<'_>) -> Option<DecisionsReport> {
+    pub fn report(&mut self, now: Mono, made: &DecisionContext<'_>) -> Option<DecisionsReport> {
         let due = self.fresh || self.reported.is_none_or(|at| now.since(at) >= REPORT_EVERY);
         if !due || self.entries.is_empty() {
             return None;

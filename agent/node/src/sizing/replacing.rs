@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mtxfleet_leader::cloud::Group;
-use mtxfleet_leader::health::replacement::{Postponed, ReplaceReason, ReplaceSettings, Replacer, Verdict};
+use mtxfleet_leader::health::replacement::{Postponed, ReplaceReason, ReplaceSettings, Replacements, Replacer};
 use mtxfleet_leader::{Assessed, Fleet};
 use mtxfleet_wire::{EventKind, InstanceId, Mono, Role};
 
@@ -22,12 +22,12 @@ const JUDGE_EVERY: Duration = Duration::from_secs(1);
 pub struct Replacing {
     pub replacer: Replacer,
     judged: Option<Mono>,
-    pub verdict: Verdict,
+    pub verdict: Replacements,
 }
 
 impl Replacing {
     pub fn new(settings: ReplaceSettings) -> Self {
-        Self { replacer: Replacer::new(settings), judged: None, verdict: Verdict::default() }
+        Self { replacer: Replacer::new(settings), judged: None, verdict: Replacements::default() }
     }
 
     /// What other orchestrators of the role ordered, and operators want kept: to be heeded also by who does not lead yet.
@@ -40,7 +40,7 @@ impl Replacing {
 
     /// Nothing is replaced by this node any more; true when something was.
     pub fn rest(&mut self) -> bool {
-        self.verdict = Verdict::default();
+        self.verdict = Replacements::default();
         self.judged.take().is_some()
     }
 

@@ -29,11 +29,11 @@ pub struct SilentAgents {
     /// A machine of this role has so long to be heard.
     boot_deadline: Duration,
     asked: Option<Mono>,
-    dead: BTreeMap<NodeId, Silent>,
+    dead: BTreeMap<NodeId, DeadMember>,
 }
 
 #[derive(Debug)]
-struct Silent {
+struct DeadMember {
     since: Mono,
     /// What came of the last question.
     server_answers: Option<bool>,
@@ -69,7 +69,7 @@ impl SilentAgents {
         }
         *asked = Some(now);
         servers.retain(|node, rtsp| {
-            let silent = dead.entry(node.clone()).or_insert(Silent { since: now, server_answers: None });
+            let silent = dead.entry(node.clone()).or_insert(DeadMember { since: now, server_answers: None });
             let is_taken = lives_at(rtsp);
             if is_taken {
                 silent.server_answers = Some(false);

@@ -12,7 +12,7 @@ use mtxfleet_wire::{
 use super::kinds::{self, Kind};
 use super::stands;
 use crate::View;
-use crate::publishing::Told;
+use crate::publishing::Parts;
 
 /// Agents and the people who read logs live with clocks that are nearer to each other than this.
 const CLOCKS_APART_MS: i64 = 10_000;
@@ -34,7 +34,7 @@ impl Finds {
     }
 }
 
-pub fn all(view: View<'_>, of: Told<'_>) -> Found {
+pub fn all(view: View<'_>, of: Parts<'_>) -> Found {
     let mut finds = Finds(Found::new());
     for member in view.fleet.everyone() {
         match (member.liveness, &member.peer.load) {
@@ -123,7 +123,7 @@ fn of_cameras(member: &Member, cameras: &CamerasReport, finds: &mut Finds) {
     }
 }
 
-fn roles(view: View<'_>, of: Told<'_>, finds: &mut Finds) {
+fn roles(view: View<'_>, of: Parts<'_>, finds: &mut Finds) {
     for role in [Role::Ingestion, Role::Distribution] {
         let members = || view.fleet.everyone_of(role);
         // Of a fleet that has no such nodes nobody expects them.

@@ -15,7 +15,7 @@ use super::{Verdict, kinds, names};
 use crate::View;
 use crate::cameras::UNREACHABLE_AFTER;
 use crate::memory::since_when;
-use crate::publishing::Told;
+use crate::publishing::Parts;
 use crate::publishing::balancers::Balancers;
 use crate::server::sample::Open;
 
@@ -47,7 +47,7 @@ impl Verdict {
     pub(crate) fn find_own(
         &mut self,
         view: View<'_>,
-        of: Told<'_>,
+        of: Parts<'_>,
         balancers: &Balancers,
         archive_fails: Option<&str>,
     ) {
