@@ -12,29 +12,13 @@ pub struct Assessed<'a> {
     pub liveness: Liveness,
     /// Its figures are of now. Those that are not are unknown.
     pub is_fresh: bool,
-    /// It is this node, which orchestrates.
-    pub orchestrates: bool,
-    /// Its cloud would not let its machine go.
-    pub is_kept: bool,
-    /// Another machine is to come in its place.
-    pub is_outdated: bool,
-    /// While it drains, a plan could put it back into service.
-    pub can_return: bool,
 }
 
 impl<'a> Assessed<'a> {
     /// As gossip has it; `now` tells how old its figures are.
     #[must_use]
     pub fn new(member: &'a Member, now: Mono) -> Self {
-        Self {
-            member,
-            liveness: member.liveness,
-            is_fresh: member.is_fresh(now),
-            orchestrates: false,
-            is_kept: false,
-            is_outdated: false,
-            can_return: true,
-        }
+        Self { member, liveness: member.liveness, is_fresh: member.is_fresh(now) }
     }
 
     #[must_use]
@@ -53,7 +37,8 @@ impl<'a> Assessed<'a> {
     }
 }
 
-/// `None` for a node of the other role, or one that is gone. Nodes that say nothing of themselves yet are launching.
+/// `None` for a node of the other role, or one that is gone. Nodes that say nothing of themselves yet are launching. What no
+/// report says (who orchestrates, whom the cloud keeps, who is to be replaced) is for the caller to add.
 pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Option<NodeView> {
     let peer = &seen.member.peer;
     let facts = peer.facts.as_ref().filter(|facts| facts.role == role)?;
@@ -65,7 +50,7 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
     let condition = match load {
         Some(load) if load.state == NodeState::Draining => {
             // One that would not hear of it is not cancelled.
-            let hears = seen.can_return && seen.liveness == Liveness::Alive;
+            let hears = seen.liveness == Liveness::Alive;
             let cancellable = hears && peer.drain.as_ref().is_none_or(|drain| drain.phase != Phase::Cleanup);
             Condition::Draining { cancellable }
         }
@@ -90,9 +75,9 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
         cpu: figured.and_then(|load| load.cpu).map(f64::from),
         zone: facts.zone.clone(),
         version: facts.version.clone(),
-        protected: seen.is_kept || load.is_some_and(|load| load.protected || load.declines.is_some()),
-        orchestrating: seen.orchestrates,
-        outdated: seen.is_outdated,
+        protected: load.is_some_and(|load| load.protected || load.declines.is_some()),
+        orchestrating: false,
+        outdated: false,
     })
 }
 

@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use mtxfleet_leader::election::{Duty, Election, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
-use mtxfleet_leader::engine::{Metric, NodeView, Outcome};
+use mtxfleet_leader::engine::{Condition, Metric, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
 use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_leader::{
-    Assessed, Manner, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
+    Assessed, Manner, Member, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
 };
 use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Terms, TermsReport, Token};
 
@@ -277,27 +277,24 @@ impl Sizing {
         let of_role = || view.fleet.everyone_of(view.role());
         let is_split = looks_split(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
-        let seen = of_role().map(|member| {
-            let seen = match cloud {
-                // They may carry what is not seen.
-                _ if is_split && member.is_missed() => {
-                    Assessed { liveness: Liveness::Suspect, is_fresh: false, ..Assessed::new(member, now) }
-                }
-                Some(cloud) => cloud.silent.judge(now, member),
-                None => Assessed::new(member, now),
-            };
-            let launched = cloud.zip(seen.instance());
+        let mut nodes = orchestrator.nodes(of_role().map(|member| match cloud {
+            // They may carry what is not seen.
+            _ if is_split && member.is_missed() => Assessed { member, liveness: Liveness::Suspect, is_fresh: false },
+            Some(cloud) => cloud.silent.judge(now, member),
+            None => Assessed::new(member, now),
+        }));
+        for node in &mut nodes {
+            let launched = cloud.zip(view.fleet.get(&node.node).and_then(Member::instance));
             let is_protected = launched.is_some_and(|(cloud, instance)| cloud.growing.protects(instance));
-            Assessed {
-                orchestrates: view.is_me(member),
-                // Who would not be let go is not drained.
-                is_kept: launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance)),
-                is_outdated: renewing.left.contains(seen.node()) && !is_protected,
-                can_return: has_term,
-                ..seen
+            node.orchestrating = node.node == view.settings.id;
+            // Who would not be let go is not drained.
+            node.protected |= launched.is_some_and(|(cloud, instance)| cloud.keeps(now, instance));
+            node.outdated = renewing.left.contains(&node.node) && !is_protected;
+            // Only a plan puts a node back into service.
+            if let Condition::Draining { cancellable } = &mut node.condition {
+                *cancellable &= has_term;
             }
-        });
-        let mut nodes = orchestrator.nodes(seen);
+        }
         nodes.extend(cloud.into_iter().flat_map(|cloud| cloud.launching(view)));
         nodes
     }
