@@ -340,6 +340,11 @@ impl Drain {
         }
     }
 
+    /// Whether MediaMTX was looked at in this phase: an older look may miss who came since.
+    pub(crate) fn has_looked(&self, seen: &Observation) -> bool {
+        seen.looked.is_some_and(|looked| looked >= self.live.phase_entered)
+    }
+
     /// What there is to say while a phase waits for its first look at MediaMTX: as a rule that comes at once.
     pub(crate) fn silence(&self, now: Mono) -> Vec<Blocker> {
         let is_silent = now.since(self.live.phase_entered) >= SILENT_AFTER;

@@ -59,9 +59,6 @@ const MISSING_AT_MOST: usize = 3;
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(12);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, side: &IngestionSide, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
-        return Step::Wait(drain.silence(seen.now));
-    }
     let is_late = drain.without_progress(seen.now) >= drain.settings.camera_deadline;
     let may_stay = drain.order.plan.is_some();
     if is_late && may_stay {

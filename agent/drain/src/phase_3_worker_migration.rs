@@ -24,9 +24,6 @@ const USUAL_BITRATE: Bitrate = Bitrate(4_000_000);
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
-        return Step::Wait(drain.silence(seen.now));
-    }
     if drain.without_progress(seen.now) >= drain.settings.worker_deadline {
         return disconnect_the_rest(drain, seen, actions);
     }

@@ -15,9 +15,6 @@ use crate::transition::Step;
 const LEAVE_BY_THEMSELVES: Duration = Duration::from_secs(20);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
-        return Step::Wait(drain.silence(seen.now));
-    }
     let left = seen.viewers.len();
     if left == 0 {
         return Step::Done;

@@ -21,7 +21,7 @@ use crate::transition::Step;
 const COUNT_PATIENCE: Duration = Duration::from_secs(3);
 
 pub(crate) fn step(drain: &mut Drain, seen: &Observation, actions: &mut Vec<Action>) -> Step {
-    if seen.looked.is_none_or(|looked| looked < drain.live.phase_entered) {
+    if !drain.has_looked(seen) {
         return Step::Wait(drain.silence(seen.now).into_iter().chain(unarchived(drain, seen)).collect());
     }
     let left = seen.sessions().count();

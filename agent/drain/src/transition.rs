@@ -67,6 +67,9 @@ pub(crate) fn advance(drain: &mut Drain, seen: &Observation, actions: &mut Vec<A
         let step = match drain.phase {
             Phase::PreNotification => phase_1_pre_notification::step(drain, seen),
             Phase::LoadBalancer => phase_2_load_balancer::step(drain, seen),
+            Phase::WorkerMigration | Phase::ViewerDraining if !drain.has_looked(seen) => {
+                Step::Wait(drain.silence(seen.now))
+            }
             Phase::WorkerMigration => match &seen.ingestion {
                 Some(side) => phase_3_camera_migration::step(drain, seen, side, actions),
                 None => phase_3_worker_migration::step(drain, seen, actions),
