@@ -43,9 +43,9 @@ pub(crate) enum Command {
     /// Show what the orchestrators decided, and why; also why nothing is done.
     Decisions(decisions::Decisions),
     /// Let a role's orchestrator decide and do nothing, until it is resumed.
-    Pause(control::Pause),
+    Pause(control::OfRole),
     /// Let a role's orchestrator act again.
-    Resume(control::Pause),
+    Resume(control::OfRole),
     /// Replace all machines of a role, one at a time, each drained before: for a new image.
     Renew(control::Renew),
     /// Keep a node: no plan drains it.
@@ -134,11 +134,11 @@ async fn run(command: Command) -> anyhow::Result<()> {
         Command::Streams(flags) => streams::run(flags).await,
         Command::Workers(flags) => workers::run(flags).await,
         Command::Decisions(decisions) => decisions.run().await,
-        Command::Pause(pause) => pause.run(true).await,
-        Command::Resume(pause) => pause.run(false).await,
+        Command::Pause(flags) => control::pause(flags).await,
+        Command::Resume(flags) => control::resume(flags).await,
         Command::Renew(renew) => renew.run().await,
-        Command::Protect(flags) => control::protect(flags, true).await,
-        Command::Unprotect(flags) => control::protect(flags, false).await,
+        Command::Protect(flags) => control::protect(flags).await,
+        Command::Unprotect(flags) => control::unprotect(flags).await,
         Command::Availability(flags) => availability::run(flags).await,
         Command::Forget(forget) => forget.run().await,
         Command::Relay(relay) => relay.run().await,

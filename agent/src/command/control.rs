@@ -19,8 +19,9 @@ pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
     })
 }
 
+// Flags of a command that orders something of one role.
 #[derive(Debug, clap::Args)]
-pub struct Pause {
+pub struct OfRole {
     #[arg(value_parser = role())]
     role: Role,
     /// For the record.
@@ -33,19 +34,20 @@ pub struct Pause {
     access: Access,
 }
 
-impl Pause {
-    /// Pauses a role, or resumes it.
-    pub async fn run(self, paused: bool) -> anyhow::Result<()> {
-        let (role, path) = (self.role, if paused { "/v1/pause" } else { "/v1/resume" });
-        let control: Control = Api::new(&self.access)?.order(path, &ControlOrder { role, why: self.reason }).await?;
-        let words = match paused {
-            true => format!(
-                "{role} is paused: nothing is begun or cancelled, drains under way go on; `mtxfleet resume {role}` ends it\n"
-            ),
-            false => format!("{role} is orchestrated again\n"),
-        };
-        tell(self.json, &control, words)
-    }
+pub async fn pause(flags: OfRole) -> anyhow::Result<()> {
+    let ends = format!("`mtxfleet resume {}` ends it", flags.role);
+    let words = format!("is paused: nothing is begun or cancelled, drains under way go on; {ends}");
+    order_of_role(flags, "/v1/pause", &words).await
+}
+
+pub async fn resume(flags: OfRole) -> anyhow::Result<()> {
+    order_of_role(flags, "/v1/resume", "is orchestrated again").await
+}
+
+/// `words`: what is said of the role afterwards.
+async fn order_of_role(OfRole { role, reason, json, access }: OfRole, path: &str, words: &str) -> anyhow::Result<()> {
+    let control: Control = Api::new(&access)?.order(path, &ControlOrder { role, why: reason }).await?;
+    tell(json, &control, format!("{role} {words}\n"))
 }
 
 #[derive(Debug, clap::Args)]
@@ -118,12 +120,15 @@ fn launched(fleet: &FleetView) -> BTreeSet<Role> {
     facts.filter(|facts| facts.instance.is_some()).map(|facts| facts.role).collect()
 }
 
-/// Keeps a node, or no longer.
-pub async fn protect(flags: OfNode, protected: bool) -> anyhow::Result<()> {
-    let (method, words) = match protected {
-        true => (Method::POST, "is protected: no plan drains it; an operator still can"),
-        false => (Method::DELETE, "is no longer protected"),
-    };
+pub async fn protect(flags: OfNode) -> anyhow::Result<()> {
+    order_protection(flags, Method::POST, "is protected: no plan drains it; an operator still can").await
+}
+
+pub async fn unprotect(flags: OfNode) -> anyhow::Result<()> {
+    order_protection(flags, Method::DELETE, "is no longer protected").await
+}
+
+async fn order_protection(flags: OfNode, method: Method, words: &str) -> anyhow::Result<()> {
     let view: MemberView = flags.agent().await?.with_token(method, "/v1/protect").await?;
     tell(flags.json, &view, format!("{} {words}\n", view.node))
 }
