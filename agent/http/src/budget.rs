@@ -55,6 +55,8 @@ impl Budget {
     /// # Errors
     /// As [`Self::hold`].
     pub(super) fn write(&self, answer: &impl Serialize) -> Result<Bytes, ApiError> {
+        let unwritten =
+            |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the answer cannot be written: {error}"));
         self.hold(serde_json::to_vec(answer).map_err(unwritten)?)
     }
 }
@@ -69,10 +71,6 @@ impl Drop for Counted {
     fn drop(&mut self) {
         self.budget.taken.fetch_sub(self.answer.len(), Ordering::Relaxed);
     }
-}
-
-pub(super) fn unwritten(error: serde_json::Error) -> ApiError {
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the answer cannot be written: {error}"))
 }
 
 pub(super) fn json(answer: Bytes) -> Response {

@@ -1,22 +1,20 @@
 //! Answers made once for all who ask before something changes: in a large fleet one takes milliseconds, and each worker asks.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
-use axum::body::{Body, Bytes};
+use axum::body::Bytes;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use mtxfleet_state::state_dir;
-use mtxfleet_wire::Role;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Snapshot;
-use super::budget::{Budget, json, unwritten};
+use super::budget::{Budget, json};
 use super::error::ApiError;
 use crate::workers::FoundWorkers;
 
@@ -29,7 +27,6 @@ pub(super) struct Answers {
     pub(super) budget: Budget,
     of_fleet: Mutex<Made<Snapshot, Bytes>>,
     of_workers: Mutex<Made<FoundWorkers, Bytes>>,
-    decisions: Mutex<Made<Snapshot, List>>,
     figures: Mutex<Made<Snapshot, (Instant, Bytes)>>,
 }
 
@@ -38,14 +35,6 @@ struct Made<S, A> {
     /// Only to know it again: what is shown no more takes no memory.
     of: Weak<S>,
     answers: BTreeMap<&'static str, A>,
-}
-
-/// JSON of which some want the last entries only.
-#[derive(Debug, Clone)]
-struct List {
-    json: Bytes,
-    /// Where each entry begins.
-    begins: Arc<[usize]>,
 }
 
 impl<S, A> Default for Made<S, A> {
@@ -80,8 +69,8 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Answers {
     pub(super) fn new(budget: Budget) -> Self {
-        let (of_fleet, of_workers, decisions, figures) = Default::default();
-        Self { budget, of_fleet, of_workers, decisions, figures }
+        let (of_fleet, of_workers, figures) = Default::default();
+        Self { budget, of_fleet, of_workers, figures }
     }
 
     pub(super) fn json<T: Serialize>(
@@ -96,32 +85,6 @@ impl Answers {
     /// `/v1/workers`.
     pub(super) fn workers(&self, found: &Arc<FoundWorkers>) -> Result<Response, ApiError> {
         lock(&self.of_workers).once("", found, |found| self.budget.write(&found.view())).map(json)
-    }
-
-    /// The `last` ones, of one role or of both.
-    pub(super) fn decisions(
-        &self,
-        now: &Arc<Snapshot>,
-        role: Option<Role>,
-        last: Option<usize>,
-    ) -> Result<Response, ApiError> {
-        let List { json, begins } = lock(&self.decisions).once(role.map_or("", Role::as_str), now, |now| {
-            let (mut json, mut begins) = (vec![b'['], Vec::new());
-            for view in now.decisions.iter().filter(|view| role.is_none_or(|role| view.role == role)) {
-                if !begins.is_empty() {
-                    json.push(b',');
-                }
-                begins.push(json.len());
-                serde_json::to_writer(&mut json, view).map_err(unwritten)?;
-            }
-            json.push(b']');
-            Ok(List { json: self.budget.hold(json)?, begins: begins.into() })
-        })?;
-        let skipped = last.map_or(0, |last| begins.len().saturating_sub(last));
-        let begin = begins.get(skipped).copied().unwrap_or(json.len() - 1);
-        let pieces = [Bytes::from_static(b"["), json.slice(begin..)].map(Ok::<_, Infallible>);
-        let body = Body::from_stream(futures::stream::iter(pieces));
-        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
     }
 
     /// `/metrics`.

@@ -305,7 +305,12 @@ async fn decisions(app: Shared, query: Result<Query<DecisionsQuery>, QueryReject
     let Query(query) = query.map_err(|_| {
         ApiError::bad("there are `role`, which is ingestion or distribution, and `last`, how many to show")
     })?;
-    app.answers.decisions(&app.now(), query.role, query.last)
+    let now = app.now();
+    let of_role: Vec<_> = now.decisions.iter().filter(|view| query.role.is_none_or(|role| view.role == role)).collect();
+    match query.last.filter(|last| *last < of_role.len()) {
+        Some(last) => app.answers.budget.write(&&of_role[of_role.len() - last..]).map(json),
+        None => app.answers.json(query.role.map_or("/v1/decisions", Role::as_str), &now, |_| of_role),
+    }
 }
 
 async fn record(app: Shared) -> Result<Response, ApiError> {
