@@ -3,9 +3,9 @@
 use mtxfleet_node::drain::totals::{PHASE_BUCKETS, PhaseTimes, Totals};
 use mtxfleet_platform::figures;
 use mtxfleet_wire::Phase;
-use prometheus::proto::{Bucket, Histogram, LabelPair, Metric as Point, MetricFamily, MetricType};
+use prometheus::proto::{Bucket, Histogram, Metric as Point, MetricFamily, MetricType};
 
-use super::metrics::Sample;
+use super::metrics::{Sample, family, label};
 
 figures! {
     FIGURES;
@@ -38,16 +38,10 @@ pub(super) fn samples(totals: &Totals) -> Vec<Sample> {
 }
 
 pub(super) fn phases(totals: &Totals) -> MetricFamily {
-    let mut family = MetricFamily::default();
-    family.set_name("mtxfleet_drain_phase_duration_seconds".to_owned());
-    family.set_help("How long each phase of this node's drains took.".to_owned());
-    family.set_field_type(MetricType::HISTOGRAM);
+    let help = "How long each phase of this node's drains took.";
+    let mut family = family("mtxfleet_drain_phase_duration_seconds", help, MetricType::HISTOGRAM);
     for (phase, times) in Phase::ALL.iter().zip(&totals.phases) {
-        let mut label = LabelPair::default();
-        label.set_name("phase".to_owned());
-        label.set_value(phase.name().replace([' ', '-'], "_"));
-        let mut point = Point::default();
-        point.set_label(vec![label]);
+        let mut point = Point::from_label(vec![label(("phase", phase.name().replace([' ', '-'], "_")))]);
         point.set_histogram(histogram(times));
         family.mut_metric().push(point);
     }

@@ -52,21 +52,9 @@ fn families(samples: Vec<Sample>) -> Vec<MetricFamily> {
     let mut families: BTreeMap<&'static str, MetricFamily> = BTreeMap::new();
     for sample in samples {
         let metric = sample.metric;
-        let family = families.entry(metric.name).or_insert_with(|| {
-            let mut family = MetricFamily::default();
-            family.set_name(metric.name.to_owned());
-            family.set_help(metric.help.to_owned());
-            family.set_field_type(if metric.counts { MetricType::COUNTER } else { MetricType::GAUGE });
-            family
-        });
-        let mut point = Point::default();
-        let labels = sample.labels.into_iter().map(|(name, value)| {
-            let mut label = LabelPair::default();
-            label.set_name(name.to_owned());
-            label.set_value(value);
-            label
-        });
-        point.set_label(labels.collect());
+        let kind = if metric.counts { MetricType::COUNTER } else { MetricType::GAUGE };
+        let family = families.entry(metric.name).or_insert_with(|| family(metric.name, metric.help, kind));
+        let mut point = Point::from_label(sample.labels.into_iter().map(label).collect());
         if metric.counts {
             let mut counter = Counter::default();
             counter.set_value(sample.value);
@@ -79,6 +67,21 @@ fn families(samples: Vec<Sample>) -> Vec<MetricFamily> {
         family.mut_metric().push(point);
     }
     families.into_values().collect()
+}
+
+pub(super) fn family(name: &str, help: &str, kind: MetricType) -> MetricFamily {
+    let mut family = MetricFamily::default();
+    family.set_name(name.to_owned());
+    family.set_help(help.to_owned());
+    family.set_field_type(kind);
+    family
+}
+
+pub(super) fn label((name, value): (&str, String)) -> LabelPair {
+    let mut label = LabelPair::default();
+    label.set_name(name.to_owned());
+    label.set_value(value);
+    label
 }
 
 figures! {
