@@ -48,7 +48,8 @@ pub fn of(now: &Snapshot, found: &Found, days: &Days, moves: &mut Moves) -> BTre
     let agent = env!("CARGO_PKG_VERSION");
     lines.add("fleet", &json!({ "cluster": fleet.cluster, "seen_by": fleet.seen_by, "agent": agent, "watch": watch }));
     for view in &now.orchestrators {
-        lines.add(&format!("role/{}", view.role), &orchestrator(view));
+        // Its decisions have a line each.
+        lines.add(&format!("role/{}", view.role), &OrchestratorView { decisions: Vec::new(), ..view.clone() });
         for view in &view.decisions {
             let key = format!("decision/{}/{:020}.{}", view.role, view.first.0, view.number);
             lines.add(&key, &decision(view, fleet.at));
@@ -137,18 +138,6 @@ struct Counts<'a> {
     /// They cannot be read now.
     #[serde(skip_serializing_if = "str::is_empty")]
     why: &'a str,
-}
-
-fn orchestrator(view: &OrchestratorView) -> Value {
-    json!({
-        "leader": view.leader,
-        "epoch": view.epoch,
-        "why": view.why,
-        "off": view.off,
-        "dry_run": view.dry_run,
-        "paused": view.paused,
-        "plan": view.plan,
-    })
 }
 
 fn decision(view: &DecisionView, at: UnixMillis) -> Value {
