@@ -140,10 +140,6 @@ impl Webhooks {
     pub fn send(&self, event: &FleetEvent) {
         let mut delivery = None;
         for (queue, hook) in self.hooks().iter().filter(|(_, hook)| hook.wants(event.what.name())) {
-            if hook.stopped.load(Relaxed) {
-                hook.dropped.fetch_add(1, Relaxed);
-                continue;
-            }
             let delivery = delivery.get_or_insert_with(|| Delivery {
                 id: event.id.as_str().to_owned(),
                 body: serde_json::to_vec(event).unwrap_or_default().into(),
@@ -229,12 +225,11 @@ impl std::fmt::Debug for Hook {
     }
 }
 
-/// What an attempt came to.
-#[derive(Debug, PartialEq, Eq)]
-enum Outcome {
-    Taken,
-    Gone,
-    Failed { why: String, retry_after: Option<Duration> },
+/// An attempt after which there may be another.
+#[derive(Debug)]
+struct Failure {
+    why: String,
+    retry_after: Option<Duration>,
 }
 
 impl Hook {
@@ -263,51 +258,33 @@ impl Hook {
         Some(format!("{}: {}", self.name, gone.or_else(|| self.last_error.lately(Duration::MAX))?))
     }
 
-    async fn deliver(&self, client: &reqwest::Client, delivery: &Delivery, pace: &Pace) {
-        let mut pauses = pace.pauses.iter();
-        loop {
-            let (why, asked) = match self.attempt(client, delivery).await {
-                Outcome::Taken => {
-                    self.delivered.fetch_add(1, Relaxed);
-                    self.last_error.note(None);
-                    return;
-                }
-                Outcome::Gone => {
-                    tracing::warn!(hook = self.name, "the webhook answered 410 Gone and is stopped");
-                    self.stopped.store(true, Relaxed);
-                    self.dropped.fetch_add(1, Relaxed);
-                    self.last_error.note(None);
-                    return;
-                }
-                Outcome::Failed { why, retry_after } => (why, retry_after),
-            };
+    /// Makes an attempt, and another after each of `pauses`. False where all have failed.
+    async fn deliver(
+        &self,
+        client: &reqwest::Client,
+        delivery: &Delivery,
+        pauses: &[Duration],
+        longest: Duration,
+    ) -> bool {
+        let mut pauses = pauses.iter();
+        while let Err(Failure { why, retry_after }) = self.attempt(client, delivery).await {
             self.failed.fetch_add(1, Relaxed);
-            let Some(pause) = pauses.next() else {
+            let Some(&pause) = pauses.next() else {
                 tracing::warn!(hook = self.name, event = delivery.id, why, "a webhook's event is given up");
-                self.dropped.fetch_add(1, Relaxed);
-                self.last_error.note(Some(why));
-                return;
-            };
-            tokio::time::sleep(asked.map_or(*pause, |asked| asked.clamp(*pause, pace.longest))).await;
-        }
-    }
-
-    /// One more try of what was given up.
-    async fn takes(&self, client: &reqwest::Client, lost: &Delivery) -> bool {
-        match self.attempt(client, lost).await {
-            Outcome::Failed { why, .. } => {
-                self.failed.fetch_add(1, Relaxed);
                 self.last_error.note(Some(why));
                 return false;
-            }
-            Outcome::Taken => _ = self.delivered.fetch_add(1, Relaxed),
-            Outcome::Gone => self.stopped.store(true, Relaxed),
+            };
+            tokio::time::sleep(retry_after.map_or(pause, |asked| asked.clamp(pause, longest))).await;
         }
         self.last_error.note(None);
         true
     }
 
-    async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Outcome {
+    /// One that is stopped makes none, and has not failed.
+    async fn attempt(&self, client: &reqwest::Client, delivery: &Delivery) -> Result<(), Failure> {
+        if self.stopped.load(Relaxed) {
+            return Ok(());
+        }
         let timestamp = Clock::wall().0 / 1_000;
         let request = client
             .post(self.settings.url.clone())
@@ -316,21 +293,23 @@ impl Hook {
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signature(&self.key, &delivery.id, timestamp, &delivery.body))
             .body(delivery.body.clone());
-        let answer = match request.send().await {
-            Ok(answer) => answer,
-            // Without the URL, which may hold a secret.
-            Err(error) => return Outcome::Failed { why: error.without_url().to_string(), retry_after: None },
-        };
+        // Without the URL, which may hold a secret.
+        let unsent = |error: reqwest::Error| Failure { why: error.without_url().to_string(), retry_after: None };
+        let answer = request.send().await.map_err(unsent)?;
         match answer.status() {
-            status if status.is_success() => Outcome::Taken,
-            StatusCode::GONE => Outcome::Gone,
+            status if status.is_success() => _ = self.delivered.fetch_add(1, Relaxed),
+            StatusCode::GONE => {
+                tracing::warn!(hook = self.name, "the webhook answered 410 Gone and is stopped");
+                self.stopped.store(true, Relaxed);
+            }
             status => {
                 let waits = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&status);
                 let after = answer.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse().ok());
                 let retry_after = after.filter(|_| waits).map(Duration::from_secs);
-                Outcome::Failed { why: format!("it answered {status}"), retry_after }
+                return Err(Failure { why: format!("it answered {status}"), retry_after });
             }
         }
+        Ok(())
     }
 }
 
@@ -361,35 +340,23 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace)
     // Given up, and tried again now and then: the next event may be days away, and nobody knew that the receiver is back.
     let mut lost: Option<Delivery> = None;
     loop {
-        let next = match &lost {
-            Some(_) => tokio::time::timeout(pace.longest, messages.recv()).await,
-            None => Ok(messages.recv().await),
-        };
-        let message = match next {
-            Ok(Some(message)) => message,
-            Ok(None) => return,
-            Err(_) => {
-                if let Some(delivery) = &lost
-                    && hook.takes(&client, delivery).await
-                {
-                    lost = None;
-                }
-                continue;
-            }
-        };
-        match message {
-            Message::Flush(done) => {
-                let _ = done.send(());
-            }
-            Message::Event(delivery) => {
-                if hook.stopped.load(Relaxed) {
+        match (tokio::time::timeout(pace.longest, messages.recv()).await, &lost) {
+            (Ok(Some(Message::Event(delivery))), _) => {
+                let is_answered = hook.deliver(&client, &delivery, &pace.pauses, pace.longest).await;
+                if !is_answered || hook.stopped.load(Relaxed) {
                     hook.dropped.fetch_add(1, Relaxed);
-                } else {
-                    hook.deliver(&client, &delivery, &pace).await;
-                    lost = hook.last_error.lately(Duration::MAX).map(|_| delivery);
                 }
                 hook.waiting.fetch_sub(1, Relaxed);
+                lost = (!is_answered).then_some(delivery);
             }
+            (Ok(Some(Message::Flush(done))), _) => _ = done.send(()),
+            (Ok(None), _) => return,
+            (Err(_), Some(delivery)) => {
+                if hook.deliver(&client, delivery, &[], pace.longest).await {
+                    lost = None;
+                }
+            }
+            (Err(_), None) => {}
         }
     }
 }
