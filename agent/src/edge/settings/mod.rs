@@ -19,6 +19,7 @@ use std::time::Duration;
 use mtxfleet_versions::{Change, History, Version};
 use mtxfleet_wire::{Finding, Liveness, MemberView, NodeId, SettingsOrder, SettingsReport, SettingsVersion};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::disk::Saved;
@@ -79,8 +80,8 @@ impl Keeper {
     /// Until nobody wants anything any more.
     pub async fn run(mut self, mut changes: mpsc::Receiver<SettingsRequest>) {
         self.begin().await;
-        let (heard_in, mut heard) = mpsc::channel::<Heard>(1);
-        let mut is_asking = false;
+        // One at a time.
+        let mut asking = JoinSet::<Heard>::new();
         // Who had nothing new, and what both knew then.
         let mut in_vain = InVain::new();
         // Since when somebody knows others than this node, though none that is newer.
@@ -93,8 +94,7 @@ impl Keeper {
                     // Who asked may have gone.
                     let _ = answer.send(self.change(order).await);
                 }
-                Some(heard) = heard.recv() => {
-                    is_asking = false;
+                Some(Ok(heard)) = asking.join_next() => {
                     failed = heard.versions.is_err().then(Instant::now);
                     match heard.versions {
                         Ok(versions) => {
@@ -116,23 +116,21 @@ impl Keeper {
                 self.find_out_that_there_are_none(&now, &mut met).await;
             }
             if self.refused.is_some_and(|refused| refused.elapsed() >= TRY_AGAIN) {
-                self.refused = (!self.reload().await).then(Instant::now);
+                self.reload().await;
                 self.report().await;
             }
             let (newer, others) = self.knows_others(&now, &in_vain);
             differ = others.is_some().then(|| differ.unwrap_or_else(Instant::now));
             // Most of these are about to ask this node.
             let others = others.filter(|_| differ.is_some_and(|since| since.elapsed() >= HEARD_ALL));
-            let may_ask = !is_asking && failed.is_none_or(|failed| failed.elapsed() >= ASK_AGAIN);
+            let may_ask = asking.is_empty() && failed.is_none_or(|failed| failed.elapsed() >= ASK_AGAIN);
             if may_ask && let Some((member, known)) = newer.or(others) {
-                is_asking = true;
                 let (client, agent_login) = (self.client.clone(), self.agent_login.clone());
                 let keys: Vec<ClusterKey> = self.cluster.good_keys().copied().collect();
-                let (from, has, heard) = (member.node.clone(), self.saved.history.ids(), heard_in.clone());
+                let (from, has) = (member.node.clone(), self.saved.history.ids());
                 let http = member.facts.as_ref().map(mtxfleet_wire::NodeFacts::agent_url).unwrap_or_default();
-                tokio::spawn(async move {
-                    let versions = exchange::ask(&client, &agent_login, &keys, &http, has).await;
-                    let _ = heard.send(Heard { from, known, versions }).await;
+                asking.spawn(async move {
+                    Heard { from, known, versions: exchange::ask(&client, &agent_login, &keys, &http, has).await }
                 });
             }
         }
@@ -155,7 +153,9 @@ impl Keeper {
         }
         self.history.send_replace(Arc::new(self.saved.history.clone()));
         // The agent may have started with older ones.
-        self.refused = (self.saved.text().is_some() && !self.reload().await).then(Instant::now);
+        if self.saved.text().is_some() {
+            self.reload().await;
+        }
         self.report().await;
     }
 
@@ -178,7 +178,7 @@ impl Keeper {
         }
         let view = history.view(&version);
         tracing::info!(version = %version.id, by = version.by, why = version.why, "the fleet's settings are changed here");
-        self.put(history).await;
+        self.put(Saved::of(history, false, &self.cluster.key)).await;
         Ok(view)
     }
 
@@ -187,18 +187,18 @@ impl Keeper {
         if history.take(versions) {
             let version = history.newest().map(|newest| newest.id.to_string()).unwrap_or_default();
             tracing::info!(node = %from, version, "settings of the fleet heard from another node");
-            self.put(history).await;
+            self.put(Saved::of(history, false, &self.cluster.key)).await;
         }
     }
 
     /// On disk, then in force, then told.
-    async fn put(&mut self, history: History) {
+    async fn put(&mut self, saved: Saved) {
         let before = self.saved.text().map(str::to_owned);
-        self.saved = Saved::of(history, false, &self.cluster.key);
+        self.saved = saved;
         self.save().await;
         self.history.send_replace(Arc::new(self.saved.history.clone()));
         if before.as_deref() != self.saved.text() || self.refused.is_some() {
-            self.refused = (!self.reload().await).then(Instant::now);
+            self.reload().await;
         }
         self.report().await;
     }
@@ -212,11 +212,12 @@ impl Keeper {
         saved.is_ok()
     }
 
-    /// Whether this node's configuration goes with them.
-    async fn reload(&self) -> bool {
+    /// Notes whether this node's configuration goes with them.
+    async fn reload(&mut self) {
         self.text.send_replace(self.saved.text().map(Arc::from));
         let (answer, answered) = oneshot::channel();
-        self.reloads.send(answer).await.is_ok() && answered.await.is_ok_and(|came| came.is_ok())
+        let is_taken = self.reloads.send(answer).await.is_ok() && answered.await.is_ok_and(|came| came.is_ok());
+        self.refused = (!is_taken).then(Instant::now);
     }
 
     async fn report(&mut self) {
@@ -228,21 +229,14 @@ impl Keeper {
 
     /// A fleet of releases before has none, and whoever joins it is as open as the others.
     async fn find_out_that_there_are_none(&mut self, now: &Snapshot, met: &mut Option<Instant>) {
-        let mut settled = others(now).filter(|member| !member.settings.as_ref().is_some_and(|settings| settings.waits));
-        let has_some =
-            |member: &MemberView| member.settings.as_ref().is_some_and(|settings| settings.version.is_some());
-        match settled.next() {
-            None => *met = None,
-            Some(first) => {
-                let since = *met.get_or_insert_with(Instant::now);
-                if since.elapsed() >= HEARD_ALL && !has_some(first) && !settled.any(has_some) {
-                    tracing::info!("the fleet has no settings of its own: this node's file alone says who may come in");
-                    self.saved = Saved::of(History::default(), true, &self.cluster.key);
-                    self.save().await;
-                    self.reload().await;
-                    self.report().await;
-                }
-            }
+        // Those that wait themselves do not know.
+        let reports = others(now).map(|member| member.settings.as_ref());
+        let settled: Vec<_> = reports.filter(|report| !report.is_some_and(|report| report.waits)).collect();
+        *met = (!settled.is_empty()).then(|| met.unwrap_or_else(Instant::now));
+        let has_none = settled.iter().flatten().all(|report| report.version.is_none());
+        if has_none && met.is_some_and(|since| since.elapsed() >= HEARD_ALL) {
+            tracing::info!("the fleet has no settings of its own: this node's file alone says who may come in");
+            self.put(Saved::of(History::default(), true, &self.cluster.key)).await;
         }
     }
 
