@@ -18,12 +18,12 @@ use serde::Serialize;
 use super::Snapshot;
 use super::auth::Auth;
 use super::error::ApiError;
-use super::routes::{App, Shared};
+use super::routes::{App, AppState};
 use super::serve::Remote;
 
 /// All addresses, each with its methods.
 #[derive(Default)]
-pub(super) struct Api {
+pub(super) struct Routes {
     pub operations: Vec<Operation>,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct Answer {
     pub schema: Option<SchemaOf>,
 }
 
-impl Api {
+impl Routes {
     pub(super) fn get<T: 'static>(&mut self, path: &'static str, handler: impl Handler<T, Arc<App>>) -> &mut Operation {
         self.add(Method::GET, path, routing::get(handler))
     }
@@ -102,7 +102,7 @@ impl Api {
     where
         T: Serialize + JsonSchema + 'static,
     {
-        self.get(path, move |app: Shared| async move { app.answers.json(path, &app.now(), part) }).gives::<T>()
+        self.get(path, move |app: AppState| async move { app.answers.json(path, &app.now(), part) }).gives::<T>()
     }
 
     fn add(&mut self, method: Method, path: &'static str, handler: MethodRouter<Arc<App>>) -> &mut Operation {

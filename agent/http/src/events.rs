@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::Snapshot;
 use super::error::ApiError;
 use super::feed::{Listener, REPLAYED, Replay};
-use super::routes::Shared;
+use super::routes::AppState;
 use super::serve::Remote;
 
 /// An agent that has heard no other node for so long cannot say who drains.
@@ -42,7 +42,7 @@ pub(super) struct EventsQuery {
 }
 
 pub(super) async fn events(
-    app: Shared,
+    app: AppState,
     query: Result<Query<EventsQuery>, QueryRejection>,
     remote: Option<Extension<Remote>>,
     headers: HeaderMap,

@@ -14,18 +14,18 @@ use mtxfleet_wire::{
 use tokio::sync::{mpsc, watch};
 
 use super::Snapshot;
-use super::fleet_settings::Desk;
+use super::fleet_settings::SettingsHandle;
 
 pub fn node() -> NodeId {
     NodeId::new("d1").expect("id")
 }
 
 /// Of a fleet whose settings nobody changes.
-pub fn desk() -> Desk {
+pub fn settings_handle() -> SettingsHandle {
     install_crypto();
     let api = "http://127.0.0.1:9".parse().expect("a URL");
     let server = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(3) };
-    Desk {
+    SettingsHandle {
         history: watch::channel(Arc::default()).1,
         changes: mpsc::channel(1).0,
         own: watch::channel(Vec::new()).1,

@@ -16,7 +16,7 @@ use tokio::sync::broadcast;
 use tokio::time::Instant;
 
 use self::frame::Frame;
-use super::places::{Permit, Places};
+use super::places::{ClientLimit, Permit};
 
 /// Events that a client coming back, or coming late, is told again.
 pub const REPLAYED: usize = 256;
@@ -38,7 +38,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub struct EventFeed {
     ring: Arc<Mutex<VecDeque<Arc<Frame>>>>,
     sender: broadcast::Sender<Arc<Frame>>,
-    places: Arc<Places>,
+    places: Arc<ClientLimit>,
     published: Arc<AtomicU64>,
     dropped: Arc<AtomicU64>,
 }
@@ -48,7 +48,7 @@ impl Default for EventFeed {
         Self {
             ring: Arc::default(),
             sender: broadcast::Sender::new(BEHIND_AT_MOST),
-            places: Arc::new(Places::new(CLIENTS)),
+            places: Arc::new(ClientLimit::new(CLIENTS)),
             published: Arc::default(),
             dropped: Arc::default(),
         }

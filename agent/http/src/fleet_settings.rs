@@ -18,10 +18,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::api::{Api, Login};
+use super::api::{Login, Routes};
 use super::error::ApiError;
 use super::orders::{Order, answered, busy};
-use super::routes::Shared;
+use super::routes::AppState;
 
 /// Bytes of a text: some thousand cameras and users.
 pub const LONGEST: usize = 1 << 20;
@@ -33,11 +33,11 @@ const BODY: usize = 2 * LONGEST;
 const ANSWER_WITHIN: Duration = Duration::from_secs(9);
 
 /// Somebody wants other settings.
-pub type SettingsRequest = (SettingsOrder, oneshot::Sender<Result<SettingsVersion, Refusal>>);
+pub type SettingsRequest = (SettingsOrder, oneshot::Sender<Result<SettingsVersion, SettingsRefusal>>);
 
 /// Nothing has changed.
 #[derive(Debug)]
-pub enum Refusal {
+pub enum SettingsRefusal {
     Outdated(Outdated),
     /// All that is wrong, one line each.
     Wrong(String),
@@ -45,7 +45,7 @@ pub enum Refusal {
 
 /// What is served of them, and to whom a change goes.
 #[derive(Debug, Clone)]
-pub struct Desk {
+pub struct SettingsHandle {
     pub history: watch::Receiver<Arc<History>>,
     pub changes: mpsc::Sender<SettingsRequest>,
     /// Keys in whose place this node's own file says something.
@@ -63,7 +63,7 @@ struct Which {
     version: Option<String>,
 }
 
-pub(super) fn add_to(api: &mut Api) {
+pub(super) fn add_to(api: &mut Routes) {
     api.get("/v1/settings", show)
         .says("The fleet's settings, with the passwords in them.")
         .needs(Login::Operator)
@@ -91,11 +91,11 @@ pub(super) fn add_to(api: &mut Api) {
         .gives_other("application/octet-stream");
 }
 
-fn history(app: &Shared) -> Arc<History> {
+fn history(app: &AppState) -> Arc<History> {
     Arc::clone(&app.settings.history.borrow())
 }
 
-async fn show(app: Shared, query: Result<Query<Which>, QueryRejection>) -> Result<Json<SettingsView>, ApiError> {
+async fn show(app: AppState, query: Result<Query<Which>, QueryRejection>) -> Result<Json<SettingsView>, ApiError> {
     let Query(Which { version }) = query.map_err(|_| ApiError::bad("there is `version`, a number or a name"))?;
     let history = history(&app);
     let unknown = |name| ApiError::not_found(format!("there is no version {name}; GET /v1/settings/history has all"));
@@ -108,26 +108,26 @@ async fn show(app: Shared, query: Result<Query<Which>, QueryRejection>) -> Resul
     Ok(Json(SettingsView { version: found.map(|version| history.view(version)), text, own }))
 }
 
-async fn change(app: Shared, Order(order): Order<SettingsOrder, BODY>) -> Result<Json<SettingsVersion>, ApiError> {
+async fn change(app: AppState, Order(order): Order<SettingsOrder, BODY>) -> Result<Json<SettingsVersion>, ApiError> {
     let help = "GET /v1/settings/history says whether it holds";
     match answered(&app.settings.changes, |answer| (order, answer), ANSWER_WITHIN, help).await? {
         Ok(version) => Ok(Json(version)),
-        Err(Refusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),
-        Err(Refusal::Wrong(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
+        Err(SettingsRefusal::Outdated(why)) => Err(ApiError::conflict(why.to_string())),
+        Err(SettingsRefusal::Wrong(why)) => Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, why)),
     }
 }
 
-async fn all_versions(app: Shared) -> Json<Vec<SettingsVersion>> {
+async fn all_versions(app: AppState) -> Json<Vec<SettingsVersion>> {
     let history = history(&app);
     Json(history.versions().map(|version| history.view(version)).collect())
 }
 
-async fn strangers(app: Shared) -> Result<Json<Vec<StrangerView>>, ApiError> {
+async fn strangers(app: AppState) -> Result<Json<Vec<StrangerView>>, ApiError> {
     let here = super::strangers::here(&app.settings.mediamtx, &app.settings.doorman).await;
     here.map(Json).map_err(|why| ApiError::unavailable(why.to_string()))
 }
 
-async fn versions(app: Shared, Order(known): Order<exchange::KnownVersions, BODY>) -> Result<Vec<u8>, ApiError> {
+async fn versions(app: AppState, Order(known): Order<exchange::KnownVersions, BODY>) -> Result<Vec<u8>, ApiError> {
     let (history, key) = (history(&app), app.settings.key);
     let sealed = tokio::task::spawn_blocking(move || exchange::answer(&history, &known, &key)).await;
     sealed.map_err(|_| busy())?.map_err(|error| ApiError::unavailable(format!("{error:#}")))

@@ -69,7 +69,7 @@ use mtxfleet_wire::{
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::fleet_settings::Desk;
+use crate::fleet_settings::SettingsHandle;
 use crate::workers::WorkerRecords;
 
 #[derive(Debug, Clone)]
@@ -88,7 +88,7 @@ pub struct HttpSettings {
     /// To whoever reads the configuration.
     pub reloads: mpsc::Sender<ReloadOrder>,
     /// The fleet's settings.
-    pub settings: Desk,
+    pub settings: SettingsHandle,
 }
 
 /// Somebody wants the configuration read again, and waits for what came of it: the errors of a file that is refused.

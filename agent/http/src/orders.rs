@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::HttpRequest;
 use super::error::ApiError;
-use super::routes::{App, Shared};
+use super::routes::{App, AppState};
 
 /// Bytes of a request's body, at most.
 const BODY: usize = 64 * 1024;
@@ -51,7 +51,7 @@ impl<T: DeserializeOwned, S: Sync, const MOST: usize> FromRequest<S> for Order<T
     }
 }
 
-pub(super) async fn drain(app: Shared, body: Body) -> Result<(StatusCode, Json<DrainView>), ApiError> {
+pub(super) async fn drain(app: AppState, body: Body) -> Result<(StatusCode, Json<DrainView>), ApiError> {
     let body = read(body, BODY).await?;
     let order: DrainOrder = if body.is_empty() { DrainOrder::default() } else { parse(&body)? };
     let status = if order.dry_run { StatusCode::OK } else { StatusCode::ACCEPTED };
@@ -59,19 +59,19 @@ pub(super) async fn drain(app: Shared, body: Body) -> Result<(StatusCode, Json<D
     Ok((status, Json(view.map_err(ApiError::refused)?)))
 }
 
-pub(super) async fn undrain(app: Shared) -> Result<Json<DrainView>, ApiError> {
+pub(super) async fn undrain(app: AppState) -> Result<Json<DrainView>, ApiError> {
     ask(&app, |answer| HttpRequest::Undrain { answer }).await?.map(Json).map_err(ApiError::refused)
 }
 
 pub(super) async fn control(
-    app: Shared,
+    app: AppState,
     Order(order): Order<ControlOrder>,
     paused: bool,
 ) -> Result<Json<Control>, ApiError> {
     ask(&app, |answer| HttpRequest::Control { order, paused, answer }).await.map(Json)
 }
 
-pub(super) async fn renew(app: Shared, Order(order): Order<RenewalOrder>) -> Result<Json<Option<Renewal>>, ApiError> {
+pub(super) async fn renew(app: AppState, Order(order): Order<RenewalOrder>) -> Result<Json<Option<Renewal>>, ApiError> {
     if let Some(why) = cannot_renew(&order, &app.now().fleet.members) {
         return Err(ApiError::conflict(why));
     }
@@ -89,11 +89,11 @@ fn cannot_renew(order: &RenewalOrder, members: &[MemberView]) -> Option<String> 
     say_none.then(|| format!("no machine of {role} says which image it has, as those on AWS do; leave the image out"))
 }
 
-pub(super) async fn protect(app: Shared, protected: bool) -> Result<Json<MemberView>, ApiError> {
+pub(super) async fn protect(app: AppState, protected: bool) -> Result<Json<MemberView>, ApiError> {
     ask(&app, |answer| HttpRequest::Protect { protected, answer }).await.map(Json)
 }
 
-pub(super) async fn forget(app: Shared, Order(order): Order<ForgetOrder>) -> Result<Json<Forgotten>, ApiError> {
+pub(super) async fn forget(app: AppState, Order(order): Order<ForgetOrder>) -> Result<Json<Forgotten>, ApiError> {
     let stream = order.stream;
     let has_it = |(_, streams): &&(NodeId, Arc<[StreamReport]>)| {
         streams.iter().any(|report| report.owned && report.ready && report.name == stream)
@@ -104,19 +104,19 @@ pub(super) async fn forget(app: Shared, Order(order): Order<ForgetOrder>) -> Res
     ask(&app, |answer| HttpRequest::Forget { stream, answer }).await.map(Json)
 }
 
-pub(super) async fn worker_report(app: Shared, Order(report): Order<WorkerReport>) -> impl IntoResponse {
+pub(super) async fn worker_report(app: AppState, Order(report): Order<WorkerReport>) -> impl IntoResponse {
     app.requests.try_send(HttpRequest::WorkerReport(report)).map(|()| ACCEPTED).map_err(|_| busy())
 }
 
 /// A balancer names all of its streams.
-pub(super) async fn worker_records(app: Shared, Order(told): Order<ToldRecords, { 4 * BODY }>) -> impl IntoResponse {
+pub(super) async fn worker_records(app: AppState, Order(told): Order<ToldRecords, { 4 * BODY }>) -> impl IntoResponse {
     app.workers.take(told.records);
     told.balancer.into_iter().for_each(|record| app.workers.take_of_balancer(record));
     ACCEPTED
 }
 
 /// The node's answer comes from whoever reads the configuration, not from its event loop.
-pub(super) async fn reload(app: Shared) -> Result<Json<ReloadView>, ApiError> {
+pub(super) async fn reload(app: AppState) -> Result<Json<ReloadView>, ApiError> {
     let help = "the agent's log says what came of it";
     answered(&app.reloads, |answer| answer, ANSWER_WITHIN, help).await?.map(Json).map_err(ApiError::conflict)
 }

@@ -6,13 +6,13 @@ pub(super) mod live;
 
 use axum::http::header;
 
-use super::api::Api;
+use super::api::Routes;
 
 /// Nothing from elsewhere, and nothing inline: what other machines say is text, whatever it holds.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-pub(super) fn add_to(api: &mut Api) {
+pub(super) fn add_to(api: &mut Routes) {
     let files: [(_, _, _, &str); 3] = [
         ("/", "The status page.", "text/html; charset=utf-8", include_str!("page/index.html")),
         ("/page.css", "Its style.", "text/css; charset=utf-8", include_str!("page/page.css")),

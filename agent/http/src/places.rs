@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct ClientLimit {
     all: usize,
     taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
@@ -17,7 +17,7 @@ pub(super) struct Permit {
     by: IpAddr,
 }
 
-impl Places {
+impl ClientLimit {
     pub(super) fn new(all: usize) -> Self {
         Self { all, taken: Arc::default() }
     }
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn one_address_gets_half_and_this_machine_all() {
-        let places = Places::new(4);
+        let places = ClientLimit::new(4);
         let take = |from: &str| places.take(from.parse().expect("an address"));
         let first = [take("10.0.0.1"), take("::ffff:10.0.0.1")];
         assert!(first.iter().all(Option::is_some));

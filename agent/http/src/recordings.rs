@@ -41,7 +41,7 @@ use url::Url;
 use super::Snapshot;
 use super::budget::{Budget, json};
 use super::error::ApiError;
-use super::routes::Shared;
+use super::routes::AppState;
 use asked::{HOW_TO_ASK, Wanted, check_time};
 pub(super) use asked::{ListQuery, PlaybackQuery};
 use folders::Folders;
@@ -256,7 +256,7 @@ impl Recordings {
 }
 
 pub(super) async fn list(
-    app: Shared,
+    app: AppState,
     Extension(stream): Extension<StreamName>,
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {
@@ -278,7 +278,7 @@ pub(super) async fn list(
 }
 
 pub(super) async fn playback(
-    app: Shared,
+    app: AppState,
     Extension(stream): Extension<StreamName>,
     query: Result<Query<PlaybackQuery>, QueryRejection>,
 ) -> Result<Response, ApiError> {

@@ -18,15 +18,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
-use super::api::{Api, Login};
+use super::api::{Login, Routes};
 use super::auth::Auth;
 use super::budget::json;
 use super::error::{ApiError, NotReady, explained};
 use super::once::{Answers, OfFile};
-use super::page::live::{Asked, Live};
+use super::page::live::{Live, NewsQuery};
 use super::recordings::{self, Recordings};
 use super::{EventFeed, HttpRequest, Metrics, ReloadOrder, Snapshot, events, fleet_settings, openapi, orders, page};
-use crate::fleet_settings::Desk;
+use crate::fleet_settings::SettingsHandle;
 use crate::workers::WorkerRecords;
 
 pub(super) struct App {
@@ -41,7 +41,7 @@ pub(super) struct App {
     pub record: Arc<OfFile>,
     pub answers: Answers,
     pub live: Arc<Live>,
-    pub settings: Desk,
+    pub settings: SettingsHandle,
 }
 
 impl App {
@@ -50,7 +50,7 @@ impl App {
     }
 }
 
-pub(super) type Shared = State<Arc<App>>;
+pub(super) type AppState = State<Arc<App>>;
 
 pub(super) fn router(app: App) -> Router {
     let api = api().router(&app.auth).fallback(unknown).method_not_allowed_fallback(wrong_method);
@@ -58,8 +58,8 @@ pub(super) fn router(app: App) -> Router {
 }
 
 /// All there is.
-pub(super) fn api() -> Api {
-    let mut api = Api::default();
+pub(super) fn api() -> Routes {
+    let mut api = Routes::default();
     api.get("/livez", livez)
         .says("Whether the agent works.")
         .details(
@@ -238,7 +238,7 @@ pub(super) fn api() -> Api {
     api.get(openapi::ADDRESS, document).says("This document.").gives::<serde_json::Value>();
     api.get("/page.json", page_news)
         .says("What has changed on the status page; its form is the page's own.")
-        .asks::<Asked>()
+        .asks::<NewsQuery>()
         .gives::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
     page::add_to(&mut api);
@@ -259,14 +259,14 @@ struct Ready {
 }
 
 /// For the status page.
-async fn page_news(app: Shared, query: Result<Query<Asked>, QueryRejection>) -> Result<Response, ApiError> {
+async fn page_news(app: AppState, query: Result<Query<NewsQuery>, QueryRejection>) -> Result<Response, ApiError> {
     let Query(asked) =
         query.map_err(|_| ApiError::bad("there are `since`, which the last answer gave, and `all`, which is 1"))?;
     app.live.answer(app.snapshot.clone(), Some(&app.workers), &asked).await.map(json)
 }
 
 /// This process works: its HTTP answers and its event loop runs.
-async fn livez(app: Shared) -> Result<&'static str, ApiError> {
+async fn livez(app: AppState) -> Result<&'static str, ApiError> {
     if app.requests.is_closed() {
         return Err(ApiError::unavailable("the agent's event loop has ended; restart the agent"));
     }
@@ -274,16 +274,16 @@ async fn livez(app: Shared) -> Result<&'static str, ApiError> {
 }
 
 /// This node can take new sessions.
-async fn readyz(app: Shared) -> Result<Json<Ready>, ApiError> {
+async fn readyz(app: AppState) -> Result<Json<Ready>, ApiError> {
     app.now().ready.as_ref().map_err(|reasons| ApiError::not_ready(reasons))?;
     Ok(Json(Ready { ready: true }))
 }
 
-async fn metrics(app: Shared) -> Result<Response, ApiError> {
+async fn metrics(app: AppState) -> Result<Response, ApiError> {
     app.answers.figures(&app.now(), |now| app.metrics.render(now))
 }
 
-async fn drain_view(app: Shared) -> Result<Response, ApiError> {
+async fn drain_view(app: AppState) -> Result<Response, ApiError> {
     let now = app.now();
     if now.drain.is_none() {
         let text = "this node is in no drain, and remembers none; POST /v1/drain begins one";
@@ -301,7 +301,7 @@ struct DecisionsQuery {
     last: Option<usize>,
 }
 
-async fn decisions(app: Shared, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
+async fn decisions(app: AppState, query: Result<Query<DecisionsQuery>, QueryRejection>) -> Result<Response, ApiError> {
     let Query(query) = query.map_err(|_| {
         ApiError::bad("there are `role`, which is ingestion or distribution, and `last`, how many to show")
     })?;
@@ -313,7 +313,7 @@ async fn decisions(app: Shared, query: Result<Query<DecisionsQuery>, QueryReject
     }
 }
 
-async fn record(app: Shared) -> Result<Response, ApiError> {
+async fn record(app: AppState) -> Result<Response, ApiError> {
     let file = Arc::clone(&app.record);
     let read = tokio::task::spawn_blocking(move || file.content()).await;
     let Ok(Ok(record)) = read else {
@@ -322,11 +322,11 @@ async fn record(app: Shared) -> Result<Response, ApiError> {
     record.map(json)
 }
 
-async fn worker_records(app: Shared) -> Result<Response, ApiError> {
+async fn worker_records(app: AppState) -> Result<Response, ApiError> {
     app.answers.json("/v1/worker-records", &app.now(), |_| app.workers.here())
 }
 
-async fn workers(app: Shared) -> Result<Response, ApiError> {
+async fn workers(app: AppState) -> Result<Response, ApiError> {
     let found = app.workers.read().await.map_err(|why| {
         ApiError::unavailable(format!("workers' figures are in Redis, which cannot be read now: {why}"))
     })?;

@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use super::EventFeed;
 use super::error::{ApiError, PROBLEM};
 use super::metrics::Collector;
-use super::places::{Permit, Places};
+use super::places::{ClientLimit, Permit};
 
 /// What a client may take.
 #[derive(Debug, Clone, Copy)]
@@ -84,7 +84,7 @@ pub(super) struct Tls {
 const HANDSHAKE: u8 = 22;
 
 pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
-    let places = Places::new(limits.connections);
+    let places = ClientLimit::new(limits.connections);
     // Ends all connections when this task is aborted.
     let mut connections = JoinSet::new();
     // Of these, in what all listeners count together.

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::budget::Budget;
-use super::example::{decision, desk, full_snapshot, node};
+use super::example::{decision, full_snapshot, node, settings_handle};
 use super::feed::{Listener, Replay};
 use super::once::{Answers, OfFile};
 use super::serve::Limits;
@@ -100,7 +100,7 @@ fn tokens() -> HttpSettings {
     let (reloads, _) = mpsc::channel(1);
     let listen = ([127, 0, 0, 1], 0).into();
     let record = PathBuf::from("/nowhere");
-    let settings = desk();
+    let settings = settings_handle();
     let identity = mtxfleet_tls::Identity::of(&[1; 32]);
     HttpSettings {
         listen,
@@ -141,7 +141,7 @@ fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequ
         record: Arc::new(OfFile::new(PathBuf::from("/nowhere"), budget.clone())),
         live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
         answers: Answers::new(budget),
-        settings: crate::example::desk(),
+        settings: crate::example::settings_handle(),
     }
 }
 

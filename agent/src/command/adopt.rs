@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use mtxfleet_wire::{SettingsView, text_of};
 use toml_edit::{DocumentMut, Item, Table};
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::changing::{change, place};
 use super::output::say;
 use crate::config::{Config, FLEETS, Secret};
@@ -18,7 +18,7 @@ pub struct Adopt {
     #[arg(long, default_value = "/etc/mtxfleet/agent.toml")]
     config: PathBuf,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Adopt {

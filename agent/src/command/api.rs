@@ -22,7 +22,7 @@ pub const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Which agent to ask, and how to prove that one may change something.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Access {
+pub struct AgentAccess {
     /// Any agent of the fleet [default: this machine's].
     #[arg(long, env = "MTXFLEET_AGENT")]
     pub agent: Option<String>,
@@ -35,7 +35,7 @@ pub struct Access {
 #[derive(Debug, clap::Args)]
 pub struct Listing {
     #[command(flatten)]
-    pub access: Access,
+    pub access: AgentAccess,
     /// The API's JSON instead of a table.
     #[arg(long)]
     pub json: bool,
@@ -50,7 +50,7 @@ pub struct OfNode {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub access: Access,
+    pub access: AgentAccess,
 }
 
 impl OfNode {
@@ -72,7 +72,7 @@ pub struct Api {
 impl Api {
     /// # Errors
     /// When the token file cannot be read.
-    pub fn new(access: &Access) -> anyhow::Result<Self> {
+    pub fn new(access: &AgentAccess) -> anyhow::Result<Self> {
         crate::edge::tls::install_crypto();
         let (agent, local_token) = match &access.agent {
             Some(agent) if agent.contains("://") => (agent.clone(), None),
@@ -325,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn who_has_a_wrong_token_hears_that_and_who_has_none_that_it_needs_one() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let access = Access { agent: Some(listener.local_addr().expect("bound").to_string()), token_file: None };
+        let access = AgentAccess { agent: Some(listener.local_addr().expect("bound").to_string()), token_file: None };
         let refuses = axum::Router::new().fallback(async || StatusCode::UNAUTHORIZED);
         tokio::spawn(async move { axum::serve(listener, refuses).await });
         for (token, said) in [(Some("wrong"), "the agent does not take this token"), (None, "this needs a token")] {
@@ -337,7 +337,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_that_came_through_tls_goes_to_no_other_agent_in_clear() {
-        let agent = |agent: &str| Access { agent: Some(agent.to_owned()), token_file: None };
+        let agent = |agent: &str| AgentAccess { agent: Some(agent.to_owned()), token_file: None };
         let member = |name: &str| MemberView {
             node: name.parse().expect("valid"),
             liveness: Liveness::Alive,

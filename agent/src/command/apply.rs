@@ -14,7 +14,7 @@ use mtxfleet_wire::{
     OrderedBy, ServerHealth,
 };
 
-use super::api::{Access, Api, LOOK_EVERY, wait_for};
+use super::api::{AgentAccess, Api, LOOK_EVERY, wait_for};
 use super::drain::{join, refused, watch};
 use super::output::say;
 use super::undrain::wait_back;
@@ -41,7 +41,7 @@ pub struct Apply {
     #[arg(skip = LOOKS)]
     looks: u32,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Apply {

@@ -6,7 +6,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use toml_edit::{DocumentMut, Table, value};
 use url::Url;
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
 use super::{input, table};
@@ -18,12 +18,12 @@ pub enum Camera {
     /// Have the fleet connect to a camera. Its password is asked for, or read from standard input.
     Add(Add),
     /// Show the cameras that the fleet connects to.
-    List(Access),
+    List(AgentAccess),
     /// Let go of a camera.
     Remove {
         name: String,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
 }
 
@@ -37,7 +37,7 @@ pub struct Add {
     #[arg(long)]
     single_connection: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Camera {

@@ -6,7 +6,7 @@ use mtxfleet_wire::{Liveness, SettingsView, StrangerView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::changing::{change, document};
 use super::exit::Exit;
 use super::input;
@@ -21,7 +21,7 @@ pub struct Close {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Close {

@@ -7,7 +7,7 @@ use clap::builder::PossibleValuesParser;
 use mtxfleet_wire::{Control, ControlOrder, FleetView, ImageId, MemberView, Renewal, RenewalOrder, RenewalStep, Role};
 use reqwest::Method;
 
-use super::api::{Access, Api, OfNode};
+use super::api::{AgentAccess, Api, OfNode};
 use super::output::{say, say_json, tell};
 
 /// `ingestion` or `distribution`, as an argument.
@@ -19,7 +19,7 @@ pub(super) fn role() -> impl clap::builder::TypedValueParser<Value = Role> {
     })
 }
 
-// Flags of a command that orders something of one role.
+/// Flags of a command that orders something of one role.
 #[derive(Debug, clap::Args)]
 pub struct OfRole {
     #[arg(value_parser = role())]
@@ -31,7 +31,7 @@ pub struct OfRole {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 pub async fn pause(flags: OfRole) -> anyhow::Result<()> {
@@ -72,7 +72,7 @@ pub struct Renew {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Renew {

@@ -7,7 +7,7 @@ use mtxfleet_wire::{
     DecisionEffect, DecisionView, NodeId, OrchestratorView, OutcomeView, PlannedDrain, Role, StandingView, UnixMillis,
 };
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::output::{say, say_json};
 use super::table::Table;
 
@@ -29,7 +29,7 @@ pub struct Decisions {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 /// Tells one decision from another.

@@ -8,7 +8,7 @@ use mtxfleet_wire::{
     DrainView, LegEnd, MoveReason, NodeId, Phase,
 };
 
-use super::api::{Access, Api, LOOK_EVERY, wait_for};
+use super::api::{AgentAccess, Api, LOOK_EVERY, wait_for};
 use super::exit::Exit;
 use super::output::{say, say_json, tell};
 use crate::config::units;
@@ -45,7 +45,7 @@ pub struct Drain {
     #[arg(long, default_value = "ordered by hand")]
     reason: String,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Drain {

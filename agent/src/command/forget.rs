@@ -4,7 +4,7 @@ use anyhow::ensure;
 use futures::future::join_all;
 use mtxfleet_wire::{ForgetOrder, Forgotten, Liveness, NodeId, StreamName};
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::exit::{self, Exit};
 use super::output::tell;
 
@@ -19,7 +19,7 @@ pub struct Forget {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    access: Access,
+    access: AgentAccess,
 }
 
 impl Forget {

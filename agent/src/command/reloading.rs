@@ -121,7 +121,7 @@ impl Reloading {
         }
         if self.node.send(Event::Reloaded(Box::new((self.settings)(config)))).await.is_ok() {
             // Whoever is answered now and orders something gets it by the new settings.
-            let _room = self.node.reserve().await;
+            let _permit = self.node.reserve().await;
         }
     }
 }

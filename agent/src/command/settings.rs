@@ -9,7 +9,7 @@ use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView};
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut};
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::changing::{heard, me};
 use super::exit::{self, Exit};
 use super::input;
@@ -29,7 +29,7 @@ pub enum Settings {
         #[arg(long)]
         secrets: bool,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Change the settings in an editor ($VISUAL, $EDITOR or vi).
     Edit {
@@ -40,7 +40,7 @@ pub enum Settings {
         #[arg(long, default_value = "")]
         why: String,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Show who changed them, when and why.
     History {
@@ -48,17 +48,17 @@ pub enum Settings {
         #[arg(long)]
         json: bool,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Have a version of before hold again.
     Restore {
         /// Its number in the history.
         version: String,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Leave changes that were lost to others made at the same time.
-    Settle(Access),
+    Settle(AgentAccess),
     /// Make the fleet's what this machine's agent.toml says of it, and take it out of that file.
     Adopt(super::adopt::Adopt),
 }

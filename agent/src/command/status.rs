@@ -131,13 +131,13 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::command::api::Access;
+    use crate::command::api::AgentAccess;
 
     async fn agent(router: Router) -> Api {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let agent = Some(format!("http://{}", listener.local_addr().expect("bound")));
         tokio::spawn(async move { axum::serve(listener, router).await });
-        Api::new(&Access { agent, token_file: None }).expect("made")
+        Api::new(&AgentAccess { agent, token_file: None }).expect("made")
     }
 
     #[tokio::test]

@@ -57,7 +57,7 @@ mod tests {
     use mtxfleet_wire::{DrainId, DrainView, FleetView, LoadReport, NodeFacts, Role, ServerHealth, UnixMillis};
 
     use super::*;
-    use crate::command::api::Access;
+    use crate::command::api::AgentAccess;
 
     /// Whoever is asked first has the node back at once, the other after this many answers.
     const LATE: usize = 3;
@@ -95,7 +95,7 @@ mod tests {
             let routes = routes.route("/v1/drain", delete(async move || Json(view)));
             tokio::spawn(async move { axum::serve(listener, routes).await });
         }
-        let access = Access { agent: Some(urls[0].clone()), token_file: None };
+        let access = AgentAccess { agent: Some(urls[0].clone()), token_file: None };
         run(OfNode { node: None, json: true, access }).await.expect("it is back");
         assert_eq!(asked.load(Ordering::Relaxed), LATE + 1);
     }

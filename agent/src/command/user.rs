@@ -5,7 +5,7 @@ use mtxfleet_wire::{FleetView, Liveness, NodeId, Role, SettingsView, UnixMillis}
 use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;
 
-use super::api::{Access, Api};
+use super::api::{AgentAccess, Api};
 use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
 use super::{input, table};
@@ -35,15 +35,15 @@ pub enum User {
         #[arg(long, value_name = "STREAMS")]
         recordings: Vec<String>,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Show who may do what.
-    List(Access),
+    List(AgentAccess),
     /// Remove a user. Who is connected stays until that connection ends.
     Remove {
         name: String,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
     /// Give a user a new password.
     Password {
@@ -52,7 +52,7 @@ pub enum User {
         #[arg(long, value_name = "TIME", default_value = "0s")]
         keep: String,
         #[command(flatten)]
-        access: Access,
+        access: AgentAccess,
     },
 }
 
@@ -69,7 +69,7 @@ impl User {
     }
 }
 
-async fn add(access: &Access, name: &str, rights: [Vec<String>; 3]) -> anyhow::Result<()> {
+async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyhow::Result<()> {
     ensure!(
         rights.iter().any(|streams| !streams.is_empty()),
         "what may {name} do? Give --publish '{name}/*', or --watch '*'"
@@ -99,7 +99,7 @@ async fn add(access: &Access, name: &str, rights: [Vec<String>; 3]) -> anyhow::R
     say(text)
 }
 
-async fn list(access: &Access) -> anyhow::Result<()> {
+async fn list(access: &AgentAccess) -> anyhow::Result<()> {
     let now = Api::new(access)?.settings(None).await?;
     let mut shown = table::Table::new(&["USER", "PUBLISHES", "WATCHES", "RECORDINGS", "PASSWORD"]);
     for user in tables(&mut document(&now)?, "access.user")?.iter() {
@@ -114,7 +114,7 @@ async fn list(access: &Access) -> anyhow::Result<()> {
     say(shown)
 }
 
-async fn remove(access: &Access, name: &str) -> anyhow::Result<()> {
+async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
     let remove = |now: &SettingsView, document: &mut DocumentMut| {
         is_open(now, document)?;
@@ -131,7 +131,7 @@ async fn remove(access: &Access, name: &str) -> anyhow::Result<()> {
     say(format!("{name} gets in no more. {who} A connection that it has stays until it ends.\n"))
 }
 
-async fn renew(access: &Access, name: &str, keep: &str) -> anyhow::Result<()> {
+async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
     let keep = units::duration(keep).map_err(anyhow::Error::msg).context("--keep")?;
     let secret = new_password()?;

@@ -28,16 +28,16 @@ const SILENT_FOR: Duration = Duration::from_secs(10);
 pub fn watch(workers: WorkerRecords, snapshots: watch::Receiver<Arc<Snapshot>>) -> watch::Receiver<Vec<Finding>> {
     let (found, findings) = watch::channel(Vec::new());
     tokio::spawn(async move {
-        let (mut losses, mut silent) = (FramesLost::default(), Silent::default());
+        let (mut frames_lost, mut silent) = (FramesLost::default(), Silent::default());
         while !found.is_closed() {
             tokio::time::sleep(READ_EVERY).await;
             let fleet = Arc::clone(&snapshots.borrow());
             if !looks(&fleet) {
-                (losses, silent) = (FramesLost::default(), Silent::default());
+                (frames_lost, silent) = (FramesLost::default(), Silent::default());
                 found.send_replace(Vec::new());
             } else if let Ok(workers) = workers.read().await {
                 let now = Instant::now();
-                let lost = losses.look(now, &workers.records);
+                let lost = frames_lost.look(now, &workers.records);
                 let refused = workers.balancers.iter().flat_map(|balancer| &balancer.refused);
                 let refused =
                     refused.map(|refusal| kinds::LOGIN_REFUSED.found(&refusal.stream, &refusal.why)).collect();
@@ -85,8 +85,8 @@ impl FramesLost {
             }
             self.0.insert(name, known);
         }
-        let room = REMEMBERED.saturating_sub(self.0.len());
-        self.0.extend(before.into_iter().take(room));
+        let free = REMEMBERED.saturating_sub(self.0.len());
+        self.0.extend(before.into_iter().take(free));
         // Also of workers that this reading had no room for.
         let tell = |(name, known): (&String, &mut LossCount)| {
             if now.duration_since(known.lost?) >= TOLD_FOR {
@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn what_a_worker_loses_is_told_for_ten_minutes_and_what_it_had_lost_before_is_not() {
-        let (mut losses, start) = (FramesLost::default(), Instant::now());
+        let (mut frames_lost, start) = (FramesLost::default(), Instant::now());
         let mut look = |seconds: u64, packets, frames| {
-            let found = losses.look(start + Duration::from_secs(seconds), &[record(packets, frames)]);
+            let found = frames_lost.look(start + Duration::from_secs(seconds), &[record(packets, frames)]);
             found.into_iter().map(|finding| finding.concerned.why).collect::<Vec<_>>()
         };
         assert_eq!(look(0, 7, 0), [] as [&str; 0], "nobody knows when that was");
@@ -174,18 +174,20 @@ mod tests {
 
     #[test]
     fn what_a_worker_lost_stays_told_while_others_take_its_place_in_a_reading() {
-        let (mut losses, start) = (FramesLost::default(), Instant::now());
-        let mut look =
-            |seconds: u64, records: &[WorkerRecord]| losses.look(start + Duration::from_secs(seconds), records).len();
+        let (mut frames_lost, start) = (FramesLost::default(), Instant::now());
+        let mut look = |seconds: u64, records: &[WorkerRecord]| {
+            frames_lost.look(start + Duration::from_secs(seconds), records).len()
+        };
         let found = [look(0, &[record(0, 0)]), look(3, &[record(0, 9)]), look(6, &[]), look(604, &[])];
         assert_eq!(found, [0, 1, 1, 0]);
     }
 
     #[test]
     fn what_a_worker_lost_while_nobody_heard_it_is_told_when_it_is_heard_again() {
-        let (mut losses, start) = (FramesLost::default(), Instant::now());
-        let mut look =
-            |seconds: u64, records: &[WorkerRecord]| losses.look(start + Duration::from_secs(seconds), records).len();
+        let (mut frames_lost, start) = (FramesLost::default(), Instant::now());
+        let mut look = |seconds: u64, records: &[WorkerRecord]| {
+            frames_lost.look(start + Duration::from_secs(seconds), records).len()
+        };
         let told = [look(0, &[record(0, 0)]), look(3, &[]), look(90, &[record(0, 1_500)])];
         assert_eq!(told, [0, 0, 1]);
     }

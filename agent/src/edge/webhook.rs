@@ -76,7 +76,7 @@ fn key_of(secret: &str) -> Option<Vec<u8>> {
 
 /// Limits of a delivery.
 #[derive(Debug, Clone)]
-struct Pace {
+struct Retries {
     /// For one attempt, from connection to the head of the answer.
     attempt: Duration,
     /// Pauses before the second attempt and those after it.
@@ -85,7 +85,7 @@ struct Pace {
     longest: Duration,
 }
 
-impl Default for Pace {
+impl Default for Retries {
     fn default() -> Self {
         Self {
             attempt: Duration::from_secs(10),
@@ -99,7 +99,7 @@ impl Default for Pace {
 #[derive(Debug, Clone, Default)]
 pub struct Webhooks {
     hooks: Arc<Mutex<Vec<Running>>>,
-    pace: Pace,
+    retries: Retries,
 }
 
 type Running = (mpsc::Sender<Message>, Arc<Hook>);
@@ -125,7 +125,7 @@ impl Webhooks {
             let same = hooks.iter().find(|(_, old)| old.name == hook.name && old.settings == hook.settings);
             same.cloned().unwrap_or_else(|| {
                 let (hook, (queue, messages)) = (Arc::new(hook), mpsc::channel(WAITING));
-                tokio::spawn(run(Arc::clone(&hook), messages, self.pace.clone()));
+                tokio::spawn(run(Arc::clone(&hook), messages, self.retries.clone()));
                 (queue, hook)
             })
         };
@@ -329,10 +329,10 @@ fn signature(key: &[u8], id: &str, timestamp: u64, body: &[u8]) -> String {
     format!("v1,{}", STANDARD.encode(mac.finalize().into_bytes()))
 }
 
-async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace) {
+async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, retries: Retries) {
     install_crypto();
     // A receiver that redirects is refused: the signature is for this URL's owner.
-    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(pace.attempt);
+    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(retries.attempt);
     let client = match client.user_agent(concat!("mtxfleet/", env!("CARGO_PKG_VERSION"))).build() {
         Ok(client) => client,
         Err(error) => return hook.last_error.note(Some(format!("nothing can be sent from this machine: {error}"))),
@@ -340,9 +340,9 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace)
     // Given up, and tried again now and then: the next event may be days away, and nobody knew that the receiver is back.
     let mut lost: Option<Delivery> = None;
     loop {
-        match (tokio::time::timeout(pace.longest, messages.recv()).await, &lost) {
+        match (tokio::time::timeout(retries.longest, messages.recv()).await, &lost) {
             (Ok(Some(Message::Event(delivery))), _) => {
-                let is_answered = hook.deliver(&client, &delivery, &pace.pauses, pace.longest).await;
+                let is_answered = hook.deliver(&client, &delivery, &retries.pauses, retries.longest).await;
                 if !is_answered || hook.stopped.load(Relaxed) {
                     hook.dropped.fetch_add(1, Relaxed);
                 }
@@ -352,7 +352,7 @@ async fn run(hook: Arc<Hook>, mut messages: mpsc::Receiver<Message>, pace: Pace)
             (Ok(Some(Message::Flush(done))), _) => _ = done.send(()),
             (Ok(None), _) => return,
             (Err(_), Some(delivery)) => {
-                if hook.deliver(&client, delivery, &[], pace.longest).await {
+                if hook.deliver(&client, delivery, &[], retries.longest).await {
                     lost = None;
                 }
             }

@@ -48,7 +48,7 @@ const ANSWERS: usize = 8;
 /// `?since=RUN.VERSION&all=1`
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default)]
-pub(crate) struct Asked {
+pub(crate) struct NewsQuery {
     since: String,
     /// Streams and workers that nothing ails, too, however many there are.
     all: Option<u64>,
@@ -58,14 +58,14 @@ pub(crate) struct Asked {
 pub(crate) struct Live {
     /// Versions of another run of the agent say nothing.
     run: u64,
-    state: Mutex<State>,
+    state: Mutex<VersionedLines>,
     workers: Mutex<Workers>,
     days: Days,
     budget: Budget,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct VersionedLines {
     /// What the lines were made of, and when.
     of: Option<(Arc<Snapshot>, Found)>,
     looked: Option<Instant>,
@@ -129,7 +129,7 @@ impl Live {
         self: &Arc<Self>,
         mut snapshot: watch::Receiver<Arc<Snapshot>>,
         records: Option<&WorkerRecords>,
-        asked: &Asked,
+        asked: &NewsQuery,
     ) -> Result<Bytes, ApiError> {
         let deadline = Instant::now() + NEWS_WITHIN;
         loop {
@@ -157,7 +157,7 @@ impl Live {
         now: Instant,
         newest: &Arc<Snapshot>,
         records: Option<&WorkerRecords>,
-        asked: &Asked,
+        asked: &NewsQuery,
     ) -> Current {
         if let Some(records) = records {
             self.read_workers(now, records);
@@ -203,7 +203,7 @@ fn is_same(one: &Found, other: &Found) -> bool {
     }
 }
 
-impl State {
+impl VersionedLines {
     fn take_in(&mut self, new: BTreeMap<String, Line>) {
         self.version += 1;
         self.answers.clear();
@@ -225,7 +225,7 @@ impl State {
     }
 
     /// And whether it has anything new.
-    fn answer(&mut self, run: u64, asked: &Asked, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
+    fn answer(&mut self, run: u64, asked: &NewsQuery, budget: &Budget) -> (Result<Bytes, ApiError>, bool) {
         let since =
             asked.since.split_once('.').and_then(|(of, version)| Some((of.parse().ok()?, version.parse().ok()?)));
         let is_known = |(of, version): &(u64, u64)| *of == run && (self.forgotten..=self.version).contains(version);

@@ -6,7 +6,7 @@ use mtxfleet_wire::UnixMillis;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::folders::Asked;
+use super::folders::Selection;
 use super::segments::Position;
 use super::{ANSWER_WITHIN, SOON, rfc3339};
 use crate::error::ApiError;
@@ -39,10 +39,10 @@ impl ListQuery {
         if self.ago.is_some() { SOON } else { ANSWER_WITHIN }
     }
 
-    pub(super) fn segments(&self, now: UnixMillis) -> Asked {
+    pub(super) fn segments(&self, now: UnixMillis) -> Selection {
         let (from, to) = self.times();
-        let near = |ago: u64| Asked::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
-        self.ago.map_or(Asked::Between(from.unwrap_or(UnixMillis(0)), to), near)
+        let near = |ago: u64| Selection::Near(UnixMillis(now.0.saturating_sub(ago.saturating_mul(1_000))));
+        self.ago.map_or(Selection::Between(from.unwrap_or(UnixMillis(0)), to), near)
     }
 
     /// As parameters of a request, in which `None` is left out.

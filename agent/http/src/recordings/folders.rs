@@ -31,7 +31,7 @@ const TRUSTED: Duration = Duration::from_secs(5);
 
 /// Which of a stream's segments are asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum Selection {
     Near(UnixMillis),
     Between(UnixMillis, UnixMillis),
 }
@@ -70,7 +70,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Folders {
     /// By begin.
-    pub(super) fn segments(&self, path: &Path, asked: Asked) -> Vec<Head> {
+    pub(super) fn segments(&self, path: &Path, asked: Selection) -> Vec<Head> {
         self.look(path, |folder| folder.files(path, &mut |name| read(path, name)).segments(asked))
     }
 
@@ -207,15 +207,15 @@ impl<'a> Files<'a> {
         from
     }
 
-    fn segments(&mut self, asked: Asked) -> Vec<Head> {
+    fn segments(&mut self, asked: Selection) -> Vec<Head> {
         let mut found = Vec::new();
         match asked {
-            Asked::Near(time) => {
+            Selection::Near(time) => {
                 let (place, end) = (self.begun(time), self.names.len());
                 found.extend((0..place).rev().filter_map(|at| self.head(at).cloned()).take(NEAR));
                 found.extend((place..end).filter_map(|at| self.head(at).cloned()).take(NEAR));
             }
-            Asked::Between(from, to) => {
+            Selection::Between(from, to) => {
                 let mut before = 0;
                 for at in (0..self.begun(to)).rev() {
                     let Some(head) = self.head(at).cloned() else { continue };
@@ -228,7 +228,7 @@ impl<'a> Files<'a> {
             }
         }
         found.sort_by_key(|head| (head.start, head.number));
-        if let Asked::Between(from, _) = asked {
+        if let Selection::Between(from, _) = asked {
             // The last that began before may go on until then.
             let begun = found.partition_point(|head| head.start <= from);
             found.drain(..begun.saturating_sub(1));

@@ -16,7 +16,7 @@ use mtxfleet_wire::{NodeId, RecordedSegment, StreamName, UnixMillis};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::folders::{Asked, Folders};
+use super::folders::{Folders, Selection};
 use super::{Recordings, UnderWay, mp4};
 use crate::budget::json;
 
@@ -52,7 +52,12 @@ impl Recordings {
         self.settings.folder.as_ref().map(|folder| folder.join(stream.as_str()))
     }
 
-    pub(super) async fn own_segments(&self, stream: &StreamName, own: &NodeId, asked: Asked) -> Vec<RecordedSegment> {
+    pub(super) async fn own_segments(
+        &self,
+        stream: &StreamName,
+        own: &NodeId,
+        asked: Selection,
+    ) -> Vec<RecordedSegment> {
         let Some(folder) = self.folder(stream) else { return Vec::new() };
         let folders = Arc::clone(&self.folders);
         let found = tokio::task::spawn_blocking(move || folders.segments(&folder, asked)).await.unwrap_or_default();

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::api::Api as Declared;
+use crate::api::Routes;
 
 struct Document(Value);
 
@@ -338,7 +338,7 @@ fn without_a_login_nothing_is_changed_and_only_these_are_shown() {
 
 #[test]
 fn the_document_has_every_address() {
-    let Declared { operations, .. } = routes::api();
+    let Routes { operations, .. } = routes::api();
     assert!(operations.len() > 25, "{}", operations.len());
     let document = Document(crate::document());
     let mut ids = BTreeSet::new();

@@ -81,7 +81,7 @@ impl Api {
             workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
             record: availability.path.clone(),
             reloads: configuration.reload.clone(),
-            settings: configuration.desk(mediamtx, doorman),
+            settings: configuration.settings_handle(mediamtx, doorman),
         };
         let (feed, (requests_in, requests)) = (EventFeed::default(), mpsc::channel(64));
         let server =

@@ -14,10 +14,10 @@ use crate::command::reloading::{Reloading, machine_of, told};
 use crate::config::{Cluster, Config, ConfigErrors, Inventory};
 use crate::edge::access::Doorman;
 use crate::edge::http::ReloadOrder;
-use crate::edge::http::fleet_settings::{Desk, SettingsRequest};
+use crate::edge::http::fleet_settings::{SettingsHandle, SettingsRequest};
 use crate::edge::mediamtx::MediaMtx;
 use crate::edge::settings::disk::{self, Saved};
-use crate::edge::settings::{self, Check, Keeper};
+use crate::edge::settings::{self, Check, SettingsKeeper};
 use crate::edge::state_file::StateFile;
 use crate::event_loop::edges::{Api, Fleet};
 use crate::node::sizing::controls::SavedControls;
@@ -50,8 +50,8 @@ impl Configuration {
         settings::report(&self.saved, &self.cluster)
     }
 
-    pub(super) fn desk(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>) -> Desk {
-        Desk {
+    pub(super) fn settings_handle(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>) -> SettingsHandle {
+        SettingsHandle {
             history: self.history.subscribe(),
             changes: self.change.clone(),
             own: self.own.subscribe(),
@@ -73,7 +73,7 @@ impl Configuration {
         let refused = watch::Sender::new(told(&config.node.id, &config.own.differing, &[]));
         wiring.find_in(refused.subscribe());
         wiring.finders.push(settings::finder(self.history.subscribe()));
-        let keeper = Keeper {
+        let keeper = SettingsKeeper {
             waits: self.report().waits,
             unwritten: wiring.unwritten.subscribe(),
             cluster: self.cluster,

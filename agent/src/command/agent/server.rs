@@ -10,7 +10,7 @@ use super::wiring::Wiring;
 use crate::command::tokens;
 use crate::config::InventorySource;
 use crate::edge::mediamtx::{PathsByFile, Pulls, RemovedPaths, look_at_server};
-use crate::edge::server_file::Keeper;
+use crate::edge::server_file::ServerFileWriter;
 use crate::edge::system::MachineSampler;
 use crate::edge::{certificates, inventory};
 use crate::event_loop::edges::Server;
@@ -53,7 +53,8 @@ impl Server {
             let (configs, orders) =
                 (wiring.watch(|config| Arc::new(config.clone())), pulls.as_ref().map(Pulls::orders));
             tokio::spawn(
-                Keeper::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock).run(wiring.unwritten.clone()),
+                ServerFileWriter::new(file, configs, Arc::clone(&mediamtx), orders, wiring.clock)
+                    .run(wiring.unwritten.clone()),
             );
         }
         wiring.find_in(certificates::watch(config.node.id.clone(), certificate_files(&config)));

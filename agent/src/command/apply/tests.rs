@@ -156,7 +156,7 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
 async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>) {
     let agent = fleet.lock().expect("whole").nodes[0].http.clone();
     let nodes = nodes.iter().map(|node| NodeId::new(*node).expect("valid")).collect();
-    let access = Access { agent: Some(agent), token_file: None };
+    let access = AgentAccess { agent: Some(agent), token_file: None };
     let done = Apply { nodes, force: false, json: true, looks: 1, access }.run().await;
     (done, std::mem::take(&mut fleet.lock().expect("whole").orders))
 }
@@ -200,7 +200,7 @@ async fn a_node_that_serves_again_is_not_said_to_stay_drained() {
     let fleet = fleet(&[(0, None), (0, Some(("new kernel", None)))]).await;
     let http = |number: usize| fleet.lock().expect("whole").nodes[number].http.clone();
     for (agent, said) in [(http(0), "d serves again"), (http(1), "d is drained by somebody else")] {
-        let agent = Api::new(&Access { agent: Some(agent), token_file: None }).expect("made");
+        let agent = Api::new(&AgentAccess { agent: Some(agent), token_file: None }).expect("made");
         let words = left_alone(&agent, &NodeId::new("d").expect("valid")).await;
         assert!(words.starts_with(said), "{words}");
     }

@@ -7,7 +7,7 @@ use mtxfleet_wire::{FleetView, Liveness, text_of};
 
 use super::local;
 use super::settings::InitKeys;
-use crate::command::api::{Access, Api};
+use crate::command::api::{AgentAccess, Api};
 use crate::command::output::say;
 use crate::config::{Config, Secret};
 
@@ -46,7 +46,7 @@ impl Invite {
         crate::command::account::become_owner_of(&self.config)?;
         let (mut invitation, config) = invitation(&self.config)?;
         let agent = Some(format!("http://{}", local::near(config.http.listen)));
-        let api = Api::new(&Access { agent, token_file: None })?;
+        let api = Api::new(&AgentAccess { agent, token_file: None })?;
         // A first machine has no agent yet, perhaps, and nobody else to name.
         if let Ok(fleet) = api.fleet().await {
             name_others(&mut invitation, &fleet)?;

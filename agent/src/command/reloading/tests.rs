@@ -50,7 +50,7 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
         workers: None,
         record: PathBuf::new(),
         reloads,
-        settings: example::desk(),
+        settings: example::settings_handle(),
     };
     let server = HttpServer::start(settings, shown, requests, EventFeed::default(), Arc::new(Metrics::default()));
     let server = server.await.expect("listens");

@@ -63,7 +63,7 @@ async fn every_metric_of(snapshot: &Snapshot) -> String {
         workers: None,
         record: PathBuf::from("/nowhere"),
         reloads: mpsc::channel(1).0,
-        settings: crate::edge::http::example::desk(),
+        settings: crate::edge::http::example::settings_handle(),
     };
     let (_shown, snapshots) = watch::channel(Arc::new(snapshot.clone()));
     let server = HttpServer::start(settings, snapshots, mpsc::channel(1).0, EventFeed::default(), Arc::clone(&metrics));

@@ -37,7 +37,7 @@ const NAMED: usize = 5;
 
 /// Keeps the file.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct ServerFileWriter {
     file: PathBuf,
     /// As it is now.
     config: watch::Receiver<Arc<Config>>,
@@ -77,7 +77,7 @@ enum ServerNow {
     Unclear,
 }
 
-impl Keeper {
+impl ServerFileWriter {
     #[must_use]
     pub fn new(
         file: PathBuf,

@@ -54,9 +54,9 @@ impl Beside {
         self.config.mediamtx.rendered.file.clone().expect("it is named")
     }
 
-    fn keeper(&self, pulls: &Pulls) -> Keeper {
+    fn keeper(&self, pulls: &Pulls) -> ServerFileWriter {
         let config = watch::channel(Arc::clone(&self.config)).1;
-        Keeper::new(self.file(), config, Arc::clone(&self.mediamtx), Some(pulls.orders()), self.clock)
+        ServerFileWriter::new(self.file(), config, Arc::clone(&self.mediamtx), Some(pulls.orders()), self.clock)
     }
 
     fn settings(&self, text: &str) {
@@ -96,7 +96,8 @@ async fn a_file_that_was_written_by_hand_is_kept_beside_the_agents() {
     let beside = Beside::with("/no/such/program".into()).expect("a configuration");
     beside.settings("# nothing yet\n");
     std::fs::write(beside.file(), "logLevel: debug\n").expect("written");
-    let mut keeper = Keeper { pulls: None, ..beside.keeper(&Pulls::start(Arc::clone(&beside.mediamtx), None).0) };
+    let mut keeper =
+        ServerFileWriter { pulls: None, ..beside.keeper(&Pulls::start(Arc::clone(&beside.mediamtx), None).0) };
     assert_eq!(keeper.look().await.expect("it looks"), Kept::Written);
     let text = |name: &str| std::fs::read_to_string(beside.folder.path().join(name)).expect("there");
     assert_eq!(text("mediamtx.yml.before-mtxfleet"), "logLevel: debug\n");
@@ -169,7 +170,7 @@ async fn users_change_whatever_else_is_wrong_with_a_new_file() {
         let users = vec![User::named(user, "s3cret", [Action::Read])];
         let access = Some(Access { users, ..Access::of_everybody() });
         let config = Arc::new(Config { access, ..(*beside.config).clone() });
-        Keeper { pulls: None, config: watch::channel(config).1, ..beside.keeper(&pulls) }
+        ServerFileWriter { pulls: None, config: watch::channel(config).1, ..beside.keeper(&pulls) }
     };
     beside.settings("# nothing yet\n");
     assert_eq!(keeper("anna").look().await.expect("it looks"), Kept::Written);
@@ -233,7 +234,7 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
         let users = vec![User::named(user, "s3cret", [Action::Read])];
         let access = Some(Access { users, ..Access::of_everybody() });
         let config = watch::channel(Arc::new(Config { access, ..(*beside.config).clone() })).1;
-        let kept = Keeper { config, ..beside.keeper(&pulls) }.look().await;
+        let kept = ServerFileWriter { config, ..beside.keeper(&pulls) }.look().await;
         assert_eq!(kept.expect("it looks"), Kept::Written);
         wait_for("the new user", async || {
             let users = beside.in_force("global").await["authInternalUsers"].to_string();
@@ -261,7 +262,7 @@ async fn settings_change_beside_a_camera_that_publishes_and_one_that_is_pulled_a
     let mut config = (*beside.config).clone();
     config.mediamtx.rendered.program = "/no/such/program".to_owned();
     beside.settings("pathDefaults:\n  recordDeleteAfter: 29d\n");
-    let mut untried = Keeper { config: watch::channel(Arc::new(config)).1, ..beside.keeper(&pulls) };
+    let mut untried = ServerFileWriter { config: watch::channel(Arc::new(config)).1, ..beside.keeper(&pulls) };
     let refused = format!("{:#}", untried.look().await.expect_err("MediaMTX might end"));
     assert!(refused.contains("mediamtx.program names it"), "{refused}");
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  POST /v1/settings --change--+                       +--> disk, before the rest
 //!                              v                       |
-//!  gossip: who knows others --> Keeper: History -------+--> reload of the configuration
+//!  gossip: who knows others --> History ---------------+--> reload of the configuration
 //!      (text from its agent)                           |
 //!                                                      +--> gossip: which version is in force here
 //! ```
@@ -26,7 +26,7 @@ use self::disk::Saved;
 use super::agent_login::AgentLogin;
 use super::clock::Clock;
 use super::diagnostics::Finder;
-use super::http::fleet_settings::{LONGEST, Refusal, SettingsRequest, exchange};
+use super::http::fleet_settings::{LONGEST, SettingsRefusal, SettingsRequest, exchange};
 use super::http::{ReloadOrder, Snapshot};
 use super::state_file::StateFile;
 use crate::config::{Cluster, ClusterKey};
@@ -44,7 +44,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(60);
 /// All errors that a text would bring with it on this node.
 pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
 
-pub struct Keeper {
+pub struct SettingsKeeper {
     pub cluster: Cluster,
     pub file: StateFile<Saved>,
     /// What the file held, if it is this fleet's.
@@ -76,7 +76,7 @@ struct Heard {
     versions: anyhow::Result<Vec<Arc<Version>>>,
 }
 
-impl Keeper {
+impl SettingsKeeper {
     /// Until nobody wants anything any more.
     pub async fn run(mut self, mut changes: mpsc::Receiver<SettingsRequest>) {
         self.begin().await;
@@ -159,14 +159,14 @@ impl Keeper {
         self.report().await;
     }
 
-    async fn change(&mut self, order: SettingsOrder) -> Result<SettingsVersion, Refusal> {
+    async fn change(&mut self, order: SettingsOrder) -> Result<SettingsVersion, SettingsRefusal> {
         let SettingsOrder { from, text, by, why, settles } = order;
         if text.len() > LONGEST {
-            return Err(Refusal::Wrong(format!("the settings are longer than {} KiB", LONGEST >> 10)));
+            return Err(SettingsRefusal::Wrong(format!("the settings are longer than {} KiB", LONGEST >> 10)));
         }
         let mut history = self.saved.history.clone();
         let change = Change { from, text: text.clone(), by, why, settles };
-        let version = history.change(change, random(), Clock::wall()).map_err(Refusal::Outdated)?;
+        let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
         let (check, before) = (Arc::clone(&self.check), self.saved.text().map(str::to_owned));
         let errors = tokio::task::spawn_blocking(move || {
             let known = check(&before.unwrap_or_default());
@@ -174,7 +174,7 @@ impl Keeper {
         });
         let errors = errors.await.unwrap_or_else(|error| vec![error.to_string()]);
         if !errors.is_empty() {
-            return Err(Refusal::Wrong(errors.join("\n")));
+            return Err(SettingsRefusal::Wrong(errors.join("\n")));
         }
         let view = history.view(&version);
         tracing::info!(version = %version.id, by = version.by, why = version.why, "the fleet's settings are changed here");

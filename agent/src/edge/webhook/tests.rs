@@ -62,15 +62,15 @@ fn settings(url: &str, events: &[&str]) -> WebhookSettings {
     WebhookSettings { url: url.parse().expect("a URL"), secret: Secret::new(SECRET), events }
 }
 
-fn started(hooks: &[WebhookSettings], pace: Pace) -> Webhooks {
-    let webhooks = Webhooks { pace, ..Webhooks::default() };
+fn started(hooks: &[WebhookSettings], retries: Retries) -> Webhooks {
+    let webhooks = Webhooks { retries, ..Webhooks::default() };
     webhooks.follow(hooks);
     webhooks
 }
 
-fn quick() -> Pace {
+fn quick() -> Retries {
     let attempt = Duration::from_secs(10);
-    Pace { attempt, pauses: vec![Duration::from_millis(20); 2], longest: Duration::from_millis(400) }
+    Retries { attempt, pauses: vec![Duration::from_millis(20); 2], longest: Duration::from_millis(400) }
 }
 
 fn event(id: &str, what: EventKind) -> FleetEvent {
@@ -94,7 +94,7 @@ async fn an_event_arrives_signed_and_a_hook_gets_only_what_it_wants() {
     let mut receiver = receiver(Vec::new()).await;
     let mut other = self::receiver(Vec::new()).await;
     let hooks = [settings(&receiver.url, &["node.state", "drain.*"]), settings(&other.url, &[])];
-    let webhooks = started(&hooks, Pace::default());
+    let webhooks = started(&hooks, Retries::default());
     webhooks.send(&event("e1", EventKind::NodeSuspected));
     let changed =
         EventKind::NodeStateChanged { from: NodeState::Active, to: NodeState::Draining, why: "order".to_owned() };
@@ -163,8 +163,8 @@ async fn a_receiver_that_is_gone_is_told_nothing_more() {
 #[tokio::test]
 async fn a_receiver_that_takes_nothing_is_found_until_it_does() {
     let receiver = receiver(vec![status(500), status(500), status(500), status(204), status(410)]).await;
-    let pace = Pace { longest: Duration::from_secs(60), ..quick() };
-    let webhooks = started(&[settings(&receiver.url, &[])], pace);
+    let retries = Retries { longest: Duration::from_secs(60), ..quick() };
+    let webhooks = started(&[settings(&receiver.url, &[])], retries);
     let finder = webhooks.finder(NodeId::new("d1").expect("id"));
     let mut found = Vec::new();
     for _ in 0..3 {
@@ -211,7 +211,7 @@ async fn a_receiver_that_hangs_holds_up_neither_the_sender_nor_other_hooks() {
     let deaf_url = format!("http://{}/", deaf.local_addr().expect("address"));
     let mut receiver = receiver(Vec::new()).await;
     let hooks = [settings(&deaf_url, &[]), settings(&receiver.url, &["node.joined"])];
-    let webhooks = started(&hooks, Pace::default());
+    let webhooks = started(&hooks, Retries::default());
     for _ in 0..WAITING + 10 {
         webhooks.send(&event("e1", EventKind::NodeSuspected));
     }

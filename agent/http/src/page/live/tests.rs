@@ -76,7 +76,7 @@ impl Page {
     }
 
     fn ask(&mut self, now: Snapshot, all: bool) -> Value {
-        let asked = Asked { since: self.since.clone(), all: all.then_some(1) };
+        let asked = NewsQuery { since: self.since.clone(), all: all.then_some(1) };
         self.now += LOOK_EVERY;
         let Current { answer, has_news, .. } = self.live.look(self.now, &Arc::new(now), None, &asked);
         let answer = answer.expect("there is room");
@@ -207,7 +207,7 @@ fn few_answers_are_kept_however_many_different_ones_are_asked_for() {
     (0..40).for_each(|second| _ = page.ask(fleet(1, 1, second), false));
     let run = page.live.run;
     for version in 0..40 {
-        let asked = Asked { since: format!("{run}.{version}"), all: None };
+        let asked = NewsQuery { since: format!("{run}.{version}"), all: None };
         page.live.look(page.now + LOOK_EVERY, &now, None, &asked).answer.expect("there is room");
     }
     assert!(page.live.state.lock().expect("whole").answers.len() <= ANSWERS);
@@ -218,7 +218,7 @@ async fn who_asks_waits_for_news_and_hears_within_seconds_that_there_are_none() 
     let live = live();
     let (snapshot, shown) = watch::channel(Arc::new(fleet(1, 1, 0)));
     let ask = async |since: &str| {
-        let (asked, before) = (Asked { since: since.to_owned(), all: None }, Instant::now());
+        let (asked, before) = (NewsQuery { since: since.to_owned(), all: None }, Instant::now());
         let answer = live.answer(shown.clone(), None, &asked).await.expect("there is room");
         let answer: Value = serde_json::from_slice(&answer).expect("JSON");
         (answer, before.elapsed())

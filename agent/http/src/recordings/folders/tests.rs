@@ -32,7 +32,7 @@ fn of_a_hundred_thousand_files_those_near_a_time_are_opened_and_each_once() {
         (found.into_iter().map(|head| head.start.0 / LENGTH).collect::<Vec<u64>>(), opened)
     };
     for file in [0, 17, FILES / 2, FILES - 1] {
-        let near = Asked::Near(UnixMillis(file * LENGTH + LENGTH / 2));
+        let near = Selection::Near(UnixMillis(file * LENGTH + LENGTH / 2));
         // The damaged ones among them are tried again.
         for most_opened in [2 * NEAR + 50, 50] {
             let (found, opened) = ask(near);
@@ -40,10 +40,10 @@ fn of_a_hundred_thousand_files_those_near_a_time_are_opened_and_each_once() {
             assert!(opened <= most_opened, "{file}: {opened} files were opened");
         }
     }
-    let (all, opened) = ask(Asked::Between(UnixMillis(0), UnixMillis(u64::MAX)));
+    let (all, opened) = ask(Selection::Between(UnixMillis(0), UnixMillis(u64::MAX)));
     assert_eq!((all.len(), all.last()), (NEWEST, Some(&(FILES - 1))), "the newest");
     assert!(opened <= NEWEST + 100, "{opened} files were opened");
-    let (some, _) = ask(Asked::Between(UnixMillis(5_000 * LENGTH + 1), UnixMillis(5_003 * LENGTH)));
+    let (some, _) = ask(Selection::Between(UnixMillis(5_000 * LENGTH + 1), UnixMillis(5_003 * LENGTH)));
     assert_eq!(some, [5_000, 5_001, 5_002, 5_003]);
 }
 
