@@ -267,7 +267,11 @@ fn sections(
     let webhooks = root.tables("webhook").iter().filter_map(webhook::webhook).collect();
     let log = log::log(&root.table("log"));
 
-    let is_closed = !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
+    let is_closed = access.is_none() && !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
+    if is_closed {
+        // No key changes where the fleet turns out to have no `[access]`, and a reload has to take that all the same.
+        root.note("access", "closed");
+    }
     let let_go_after = cameras.as_ref().map_or(drain.settings.let_go_after, |cameras| cameras.settings.let_go_after);
     let mut policies = Policies { ingestion, distribution };
     policies.set_dry_run(orchestrator.dry_run);

@@ -73,6 +73,18 @@ fn a_node_that_starts_closed_is_so_until_it_has_heard_something() {
 }
 
 #[test]
+fn a_running_node_that_started_closed_opens_when_it_hears_that_the_fleet_has_no_access_section() {
+    let own = own("starts_closed = true\n");
+    let closed = Config::parse(&own, "agent.toml").expect("valid");
+    for fleets in ["", "[drain]\nnotice = \"9s\"\n"] {
+        let heard = Config::parse_over(&own, "agent.toml", fleets).expect("valid");
+        let changes = closed.change_to(&heard);
+        assert!(changes.config.access.is_none() && changes.at_a_start.is_empty(), "{fleets:?}: {:?}", changes.taken);
+        assert_eq!(changes.config.change_to(&heard).taken, [""; 0]);
+    }
+}
+
+#[test]
 fn errors_have_the_lines_of_the_text_that_they_are_in() {
     let errors = |more: &str, fleets: &str| {
         let errors = Config::parse_over(&own(more), "agent.toml", fleets).expect_err("it is wrong");
