@@ -96,7 +96,35 @@ fn is_empty(item: &Item) -> bool {
     item.as_table().is_some_and(|table| table.iter().all(|(_, item)| is_empty(item)))
 }
 
+/// By what they say, with the tables in them, however that is written.
 fn same(a: &Item, b: &Item) -> bool {
-    let text = |item: &Item| item.to_string().split_whitespace().collect::<String>();
-    text(a) == text(b)
+    let said = |item: &Item| {
+        let mut document = DocumentMut::new();
+        document["item"] = item.clone();
+        document.to_string().parse::<toml::Table>().ok()
+    };
+    said(a).is_some_and(|a| Some(a) == said(b))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn are_alike(a: &str, b: &str) -> bool {
+        let [a, b] = [a, b].map(|text| text.parse::<DocumentMut>().expect("TOML"));
+        same(&a["distribution"], &b["distribution"])
+    }
+
+    #[test]
+    fn another_schedule_is_another_setting() {
+        let with = |min: u32| format!("[distribution]\nmax = 9\n[[distribution.schedule]]\nmin = {min}\n");
+        assert!(are_alike(&with(3), &with(3)));
+        assert!(!are_alike(&with(3), &with(4)));
+        assert!(!are_alike(&with(3), "[distribution]\nmax = 9\n"));
+    }
+
+    #[test]
+    fn comments_and_the_order_of_keys_make_no_other_setting() {
+        assert!(are_alike("[distribution]\nmin = 2\nmax = 9\n", "[distribution]\nmax = 9 # the budget\nmin = 2\n"));
+    }
 }
