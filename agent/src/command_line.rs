@@ -10,7 +10,7 @@ use clap::{CommandFactory as _, Parser};
 use mtxfleet_terminal::output::{say, say_json};
 
 use crate::command::api::{Listing, OfNode};
-use crate::command::exit::Ended;
+use crate::command::exit::{self, Ended};
 use crate::command::{
     agent, apply, availability, balancer, camera, check_config, close, control, decisions, doorman, drain, forget,
     init, local_cloud, man, relay, reload, render, settings, simulate, status, streams, undrain, user, workers,
@@ -174,18 +174,19 @@ async fn run(command: Command) -> anyhow::Result<()> {
 /// The exit code, after whatever there is to say.
 fn ended(done: anyhow::Result<()>) -> u8 {
     let Err(error) = done else { return 0 };
-    if let Some(ended) = error.downcast_ref::<Ended>() {
-        if !ended.text.is_empty() {
-            eprintln!("mtxfleet: {ended}");
-        }
-        return ended.exit as u8;
+    eprint!("{}", complaint(&error));
+    exit::of(&error).map_or(1, |exit| exit as u8)
+}
+
+/// For standard error.
+fn complaint(error: &anyhow::Error) -> String {
+    if error.downcast_ref::<Ended>().is_some_and(|ended| ended.text.is_empty()) {
+        return String::new();
     }
+    let Some(errors) = error.downcast_ref::<ConfigErrors>() else { return format!("mtxfleet: {error:#}\n") };
     // Errors of a configuration begin with file and line, which editors jump to.
-    match error.downcast_ref::<ConfigErrors>() {
-        Some(errors) => eprintln!("{errors}"),
-        None => eprintln!("mtxfleet: {error:#}"),
-    }
-    1
+    let contexts = error.chain().take_while(|cause| !cause.is::<ConfigErrors>());
+    contexts.map(|context| format!("mtxfleet: {context}\n")).chain([format!("{errors}\n")]).collect()
 }
 
 #[cfg(test)]

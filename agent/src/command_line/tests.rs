@@ -175,3 +175,24 @@ async fn it_ends_with_the_codes_that_the_manual_has() {
     let rows = table.lines().skip(2).map_while(|line| line.strip_prefix("| ")?.split(' ').next());
     assert_eq!(rows.map(str::to_owned).collect::<BTreeSet<_>>(), codes);
 }
+
+#[test]
+fn what_a_command_adds_to_an_error_is_said_with_it() {
+    let refused = || exit::Exit::Refused.with("it is wrong");
+    let unread = || anyhow::Error::from(ConfigErrors::one("agent.toml", "cannot be read".to_owned()));
+    let errors = [
+        exit::Exit::Warning.with(""),
+        refused(),
+        refused().context("your text is in FILE"),
+        unread(),
+        unread().context("--beside is for a second node"),
+    ];
+    let said = [
+        "",
+        "mtxfleet: it is wrong\n",
+        "mtxfleet: your text is in FILE: it is wrong\n",
+        "agent.toml: cannot be read\n",
+        "mtxfleet: --beside is for a second node\nagent.toml: cannot be read\n",
+    ];
+    assert_eq!(errors.each_ref().map(complaint), said);
+}
