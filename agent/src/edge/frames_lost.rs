@@ -62,10 +62,10 @@ struct FramesLost(BTreeMap<String, LossCount>);
 
 #[derive(Debug)]
 struct LossCount {
-    /// Packets and frames, as its worker counted them last, and when this was begun to be told.
-    now: (u64, u64),
-    before: (u64, u64),
-    lost: Option<Instant>,
+    /// Packets and frames, as its worker counted them last.
+    counted: (u64, u64),
+    /// Those that are told of, and when the last of them was lost.
+    lately: Option<((u64, u64), Instant)>,
 }
 
 impl FramesLost {
@@ -75,13 +75,13 @@ impl FramesLost {
         for record in records {
             let name = format!("{}/{}", record.worker, record.stream);
             let counted = (record.counters.lost_packets, record.counters.missed_frames);
-            let mut known = before.remove(&name).unwrap_or(LossCount { now: counted, before: counted, lost: None });
+            let mut known = before.remove(&name).unwrap_or(LossCount { counted, lately: None });
+            let last = std::mem::replace(&mut known.counted, counted);
             // One that was started again counts from zero.
-            if counted.0 < known.now.0 || counted.1 < known.now.1 {
-                (known.now, known.before) = ((0, 0), (0, 0));
-            }
-            if counted != known.now {
-                (known.now, known.lost) = (counted, Some(now));
+            let new = counted.0.checked_sub(last.0).zip(counted.1.checked_sub(last.1)).unwrap_or(counted);
+            if new != (0, 0) {
+                let (packets, frames) = known.lately.map_or((0, 0), |(lost, _)| lost);
+                known.lately = Some(((packets.saturating_add(new.0), frames.saturating_add(new.1)), now));
             }
             self.0.insert(name, known);
         }
@@ -89,11 +89,8 @@ impl FramesLost {
         self.0.extend(before.into_iter().take(free));
         // Also of workers that this reading had no room for.
         let tell = |(name, known): (&String, &mut LossCount)| {
-            if now.duration_since(known.lost?) >= TOLD_FOR {
-                (known.before, known.lost) = (known.now, None);
-                return None;
-            }
-            let (packets, frames) = (known.now.0 - known.before.0, known.now.1 - known.before.1);
+            known.lately.take_if(|(_, last)| now.duration_since(*last) >= TOLD_FOR);
+            let ((packets, frames), _) = known.lately?;
             Some(kinds::FRAMES_LOST.found(name, format!("{frames} frame(s) and {packets} packet(s) lately")))
         };
         self.0.iter_mut().filter_map(tell).collect()
@@ -170,6 +167,20 @@ mod tests {
         assert_eq!(look(900, 9, 50), [] as [&str; 0]);
         assert_eq!(look(905, 0, 0), [] as [&str; 0], "started again");
         assert_eq!(look(910, 0, 3), ["3 frame(s) and 0 packet(s) lately"]);
+    }
+
+    #[test]
+    fn what_a_worker_lost_stays_told_when_it_is_started_again() {
+        let (mut frames_lost, start) = (FramesLost::default(), Instant::now());
+        let mut look = |seconds: u64, frames| {
+            let found = frames_lost.look(start + Duration::from_secs(seconds), &[record(0, frames)]);
+            found.into_iter().map(|finding| finding.concerned.why).collect::<String>()
+        };
+        let lately = |frames: u64| format!("{frames} frame(s) and 0 packet(s) lately");
+        assert_eq!(
+            [look(0, 0), look(3, 50), look(6, 0), look(9, 2)],
+            [String::new(), lately(50), lately(50), lately(52)]
+        );
     }
 
     #[test]
