@@ -142,7 +142,10 @@ impl Day {
         let first = self.slots.first().map_or(u64::MAX, |slot| slot.0);
         if other.step == STEP {
             self.slots.splice(0..0, other.slots.into_iter().filter(|slot| slot.0 < first));
-            self.decided.splice(0..0, other.decided.into_iter().filter(|(at, ..)| *at < first));
+            self.decided.extend(other.decided.into_iter().filter(|(at, ..)| *at < first));
+            // Of the last ones this agent may have heard by gossip.
+            self.decided.sort_by_key(|(at, ..)| *at);
+            self.decided.dedup_by_key(|(at, ..)| *at);
         }
     }
 }
@@ -174,5 +177,20 @@ mod tests {
         let early = day(0, &[(1, 1, None); 8]);
         late.learn(early);
         assert_eq!(late.slots.iter().map(|slot| slot.1).collect::<Vec<_>>(), [1, 1, 1, 3]);
+    }
+
+    #[test]
+    fn a_decision_that_both_agents_know_is_kept_once() {
+        let (mut late, mut early) = (day(3 * STEP, &[(3, 50, None)]), day(0, &[(1, 1, None); 8]));
+        let shrinks = |at: u64| DecisionView {
+            first: UnixMillis(at),
+            outcome: OutcomeView::Shrink { drain: 1 },
+            ..(*crate::example::decision(Role::Distribution, 1)).clone()
+        };
+        [1, 2].map(shrinks).iter().for_each(|decision| early.decide(decision));
+        // Gossip tells of the last ones, however old they are.
+        late.decide(&shrinks(2));
+        late.learn(early);
+        assert_eq!(late.decided.iter().map(|(at, ..)| *at).collect::<Vec<_>>(), [1, 2]);
     }
 }
