@@ -213,6 +213,27 @@ async fn segments_that_never_go_hold_up_no_others() {
 }
 
 #[tokio::test]
+async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    for stream in 0..10 {
+        let of_stream = folder.path().join(format!("cam{stream}"));
+        std::fs::create_dir(&of_stream).expect("a folder");
+        std::fs::write(of_stream.join("0.mp4"), segment(0)).expect("a file");
+    }
+    store.bucket().waits_for = u32::MAX;
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON / 4);
+    for _ in 0..6 {
+        until(&mut events, |archived| archived.left == 10).await;
+    }
+    store.bucket().waits_for = 0;
+    for _ in 0..6 {
+        until(&mut events, |archived| archived.left == 0).await;
+    }
+    assert_eq!(store.bucket().puts, 10);
+}
+
+#[tokio::test]
 async fn a_segment_of_a_day_is_found_by_what_it_holds() {
     let store = Store::default();
     let archive = archive_at(store.start().await);

@@ -165,6 +165,10 @@ impl Uploads {
             of_streams[place].1.push(file);
         }
 
+        while let Some(done) = self.on_way.try_join_next() {
+            let Ok((_, OfStream { stream, there, .. })) = done else { continue };
+            self.there.extend(there.map(|there| (stream, there)));
+        }
         // What an outage left takes hours: how far it got is told meanwhile.
         let (began, until) = (Instant::now(), Instant::now() + ended_after * TURN);
         let mut under_way = of_streams.len();
@@ -206,9 +210,9 @@ impl OfStream {
             if before.replace(file.written) > Some(file.written) {
                 self.last = None;
             }
-            // Nobody closes it.
-            let _turn = shared.free.acquire().await;
-            if lock(&shared.turn).is_in_vain() {
+            // What has not begun by the end of its turn is the next one's, which would else upload it a second time.
+            let Ok(_permit) = tokio::time::timeout_at(until, shared.free.acquire()).await else { break };
+            if Instant::now() >= until || lock(&shared.turn).is_in_vain() {
                 break;
             }
             lock(&shared.busy).insert(file.path.clone());
@@ -227,9 +231,6 @@ impl OfStream {
                 Err(error) => {
                     turn.by_file.get_or_insert_with(|| format!("{}: {error:#}", file.path.display()));
                 }
-            }
-            if Instant::now() >= until {
-                break;
             }
         }
         self
