@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs::{self, Metadata};
+use std::fs::{self, DirEntry, Metadata};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -43,6 +44,8 @@ struct Folder {
     files: HashMap<OsString, SegmentFile>,
     /// Those that may be written yet.
     open: Vec<OsString>,
+    /// Why it could not be listed at the last look. What is known of it then is of before.
+    unlisted: Option<io::Error>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -136,6 +139,12 @@ impl OnDisk {
         self.folders.values().flat_map(|folder| folder.files.values())
     }
 
+    /// Why each of the folders that may hold recordings cannot be listed. A disk's `lost+found` is none of them.
+    pub(super) fn unlisted(&self) -> Vec<String> {
+        let ours = self.folders.iter().filter(|(path, folder)| folder.stream.is_some() || **path == self.folder);
+        ours.filter_map(|(path, folder)| Some(format!("{}: {}", path.display(), folder.unlisted.as_ref()?))).collect()
+    }
+
     /// It is in the archive. One that has grown meanwhile is not.
     pub(super) fn note_saved(&mut self, file: &Recorded) {
         self.lost.remove(&file.path);
@@ -161,17 +170,21 @@ impl Folder {
         let lost = if !whole && self.listed.is_some_and(is_as_it_was) {
             Vec::new()
         } else {
-            self.listed = changed.filter(|changed| now.since(*changed) >= TICK).map(|changed| (changed, now));
-            self.list(path)
+            let entries = entries(path);
+            let settled = changed.filter(|changed| entries.is_ok() && now.since(*changed) >= TICK);
+            self.listed = settled.map(|changed| (changed, now));
+            let lost = entries.as_ref().map(|entries| self.take_in(entries)).unwrap_or_default();
+            self.unlisted = entries.err();
+            lost
         };
         self.look_at_open(path, now);
         lost
     }
 
-    fn list(&mut self, path: &Path) -> Vec<OsString> {
+    fn take_in(&mut self, entries: &[DirEntry]) -> Vec<OsString> {
         let mut names = HashSet::new();
         self.folders.clear();
-        for entry in fs::read_dir(path).into_iter().flatten().flatten() {
+        for entry in entries {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 self.folders.push(entry.path());
                 continue;
@@ -202,6 +215,14 @@ impl Folder {
         self.open.retain(|name| {
             newest.as_ref() == Some(name) || written(name).is_none_or(|written| now.since(written) < MAY_GO_ON)
         });
+    }
+}
+
+/// A folder that is not there has none: MediaMTX makes it with the first recording, and removes it with the last.
+fn entries(path: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs::read_dir(path).and_then(Iterator::collect) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries,
     }
 }
 

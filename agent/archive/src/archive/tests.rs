@@ -234,6 +234,34 @@ async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
 }
 
 #[tokio::test]
+async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
+    let (store, parent) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    let (folder, aside) = (parent.path().join("recordings"), parent.path().join("aside"));
+    let mut events = archive.upload_by(folder.clone(), SOON);
+    until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
+    std::fs::create_dir_all(folder.join("cam1")).expect("a folder");
+    std::fs::write(folder.join("cam1/0.mp4"), segment(0)).expect("a file");
+    until(&mut events, |_| store.bucket().puts == 1).await;
+
+    // Root may list any folder, but not a link to itself.
+    std::fs::rename(&folder, &aside).expect("moved");
+    std::os::unix::fs::symlink(&folder, &folder).expect("a link");
+    std::fs::write(aside.join("cam1/1.mp4"), segment(1)).expect("a file");
+    // Two may be of before.
+    for _ in 0..2 {
+        until(&mut events, |_| true).await;
+    }
+    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else { panic!("it goes on") };
+    assert!(left > 0 && why.as_ref().is_some_and(|why| why.contains("/recordings")), "{left} left: {why:?}");
+
+    std::fs::remove_file(&folder).expect("removed");
+    std::fs::rename(&aside, &folder).expect("moved");
+    until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
+    assert_eq!(store.bucket().puts, 2);
+}
+
+#[tokio::test]
 async fn a_segment_of_a_day_is_found_by_what_it_holds() {
     let store = Store::default();
     let archive = archive_at(store.start().await);

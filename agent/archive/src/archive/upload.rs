@@ -128,8 +128,12 @@ impl Uploads {
             let Turn { taken, refused, by_storage, by_file } = self.turn(ended_after).await;
             let pause = if taken == 0 && by_storage.is_some() { ended_after * 3 } else { ended_after / 2 };
             self.refused = refused;
-            let left = self.disk.known().await.all().filter(|file| !file.is_saved).count() as u32;
-            let why = by_storage.or(by_file);
+            let disk = self.disk.known().await;
+            // Nobody knows what lies in such a folder: it counts as one recording, so that a drain does not end the machine.
+            let unlisted = disk.unlisted();
+            let left = (disk.all().filter(|file| !file.is_saved).count() + unlisted.len()) as u32;
+            drop(disk);
+            let why = by_storage.or(unlisted.into_iter().next()).or(by_file);
             if why.is_some() && why != said {
                 tracing::warn!(left, why, "recordings are not in the archive yet; they are tried again");
             }
