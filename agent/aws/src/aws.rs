@@ -137,7 +137,7 @@ impl Aws {
     where
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        if errors::is_stale(&error) {
+        if error.code().is_some_and(errors::is_stale) {
             self.forget_credentials();
         }
         errors::read(action, &error)

@@ -16,21 +16,24 @@ const BUSY: [&str; 8] = [
 ];
 /// The instance's role lacks a right.
 const DENIED: [&str; 3] = ["AccessDenied", "AccessDeniedException", "UnauthorizedOperation"];
-/// Asked with credentials that are no longer good; the next call has others.
-const STALE: [&str; 6] = [
+/// Asked with credentials that are no longer good; the next call has others. The last three are S3's words.
+const STALE: [&str; 9] = [
     "ExpiredToken",
     "ExpiredTokenException",
     "RequestExpired",
     "InvalidClientTokenId",
     "UnrecognizedClientException",
     "AuthFailure",
+    "InvalidAccessKeyId",
+    "InvalidToken",
+    "TokenRefreshRequired",
 ];
 /// It heard, and will not. What exactly is in the message only.
 const REFUSED: [&str; 2] = ["ValidationError", "ValidationException"];
 
 /// Whether another call does better with new credentials.
-pub(crate) fn is_stale<E: ProvideErrorMetadata, R>(error: &SdkError<E, R>) -> bool {
-    error.code().is_some_and(|code| STALE.contains(&code))
+pub(crate) fn is_stale(code: &str) -> bool {
+    STALE.contains(&code)
 }
 
 /// `action` as in a policy, such as `autoscaling:SetDesiredCapacity`.

@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::aws::Aws;
+use crate::errors;
 use crate::signing::Signer;
 
 impl Aws {
@@ -37,7 +38,11 @@ impl Aws {
         }
         // Its own words, `AccessDeniedException` and the like.
         let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-        Err(failed(format!("{status} {}", refusal["__type"].as_str().unwrap_or_default()).trim_end().to_owned()))
+        let code = refusal["__type"].as_str().unwrap_or_default();
+        if errors::is_stale(code) {
+            self.forget_credentials();
+        }
+        Err(failed(format!("{status} {code}").trim_end().to_owned()))
     }
 }
 

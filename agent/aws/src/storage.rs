@@ -21,6 +21,7 @@ use url::Url;
 
 use crate::aws::Aws;
 use crate::endpoints::{self, EndpointError};
+use crate::errors;
 use crate::signing::Signer;
 
 /// For a connection, and between two pieces of an answer.
@@ -77,7 +78,7 @@ pub enum StorageError {
     Away(&'static str, String),
     /// `s3:PutObject` and the like, as in a policy.
     #[error("{0}: the storage answers {1}")]
-    Refused(&'static str, Refusal),
+    Refused(&'static str, ErrorAnswer),
     #[error("there are no credentials: {0}")]
     NoCredentials(String),
     #[error("it cannot be signed: {0}")]
@@ -89,22 +90,15 @@ pub enum StorageError {
 
 /// What a storage says in the place of what was asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ErrorAnswer {
     pub status: StatusCode,
     /// Such as `AccessDenied`; empty where it has none.
     pub code: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ErrorAnswer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(format!("{} {}", self.status, self.code).trim_end())
-    }
-}
-
-impl Refusal {
-    /// Credentials may end before they said: those that are there now are to be asked for.
-    fn is_stale(&self) -> bool {
-        ["ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "TokenRefreshRequired"].contains(&self.code.as_str())
     }
 }
 
@@ -190,7 +184,7 @@ impl Storage {
         let answer = self.call(LIST, Method::GET, url.as_str(), |request| request.timeout(STALL)).await?;
         let status = answer.status();
         let text = answer.text().await.map_err(|error| away(LIST, error))?;
-        let none = || StorageError::Refused(LIST, Refusal { status, code: "and no list of a bucket".to_owned() });
+        let none = || StorageError::Refused(LIST, ErrorAnswer { status, code: "and no list of a bucket".to_owned() });
         objects(&text, &place.prefix).ok_or_else(none)
     }
 
@@ -217,7 +211,7 @@ impl Storage {
             }
             let refusal = refused(answer).await;
             match &self.keys {
-                Keys::OfRole(aws) if refusal.is_stale() && !std::mem::replace(&mut is_again, true) => {
+                Keys::OfRole(aws) if errors::is_stale(&refusal.code) && !std::mem::replace(&mut is_again, true) => {
                     aws.forget_credentials();
                 }
                 _ => return Err(StorageError::Refused(action, refusal)),
@@ -266,10 +260,10 @@ fn away(action: &'static str, error: reqwest::Error) -> StorageError {
     StorageError::Away(action, with_causes(&error.without_url()))
 }
 
-async fn refused(answer: Response) -> Refusal {
+async fn refused(answer: Response) -> ErrorAnswer {
     let status = answer.status();
     let text = answer.text().await.unwrap_or_default();
-    Refusal { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
+    ErrorAnswer { status, code: element(&text, "Code").unwrap_or_default().to_owned() }
 }
 
 /// The text of the first element of this name.

@@ -14,7 +14,7 @@ use md5::{Digest as _, Md5};
 use reqwest::{Body, Method, RequestBuilder, Response, StatusCode};
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
-use super::{Refusal, Storage, StorageError, element};
+use super::{ErrorAnswer, Storage, StorageError, element};
 
 /// Of a camera's day at 50 Mbit/s 8,000.
 pub(super) const PART: u64 = 64 << 20;
@@ -104,7 +104,7 @@ impl Storage {
 }
 
 fn odd(what: &str) -> StorageError {
-    StorageError::Refused(PUT, Refusal { status: StatusCode::OK, code: what.to_owned() })
+    StorageError::Refused(PUT, ErrorAnswer { status: StatusCode::OK, code: what.to_owned() })
 }
 
 fn pieces(path: PathBuf, begin: u64, length: u64) -> impl Stream<Item = io::Result<Vec<u8>>> {

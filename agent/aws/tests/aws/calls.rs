@@ -502,3 +502,15 @@ async fn what_is_logged_goes_to_a_stream_that_may_be_there() {
     let none = aws.write_log("berlin", "i-1", &lines).await.expect_err("there is no such group").to_string();
     assert!(none.contains("logs:PutLogEvents: 400") && none.contains("ResourceNotFound"), "{none}");
 }
+
+#[tokio::test]
+async fn credentials_that_a_service_of_json_calls_old_are_renewed_too() {
+    let cloud = Cloud::start().await;
+    let aws = cloud.aws().await;
+    cloud.answer("PutLogEvents", 400, r#"{"__type": "ExpiredTokenException"}"#);
+    assert!(aws.write_log("berlin", "i-1", &[]).await.is_err());
+    cloud.told().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
+    assert_eq!(aws.write_log("berlin", "i-1", &[]).await, Ok(()));
+    let keys: Vec<String> = cloud.told().calls.iter().map(|call| call["key"].clone()).collect();
+    assert_eq!(keys, ["AKFIRST", "AKSECOND"]);
+}

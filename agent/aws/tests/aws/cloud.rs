@@ -141,7 +141,9 @@ async fn answer(
         }
         _ if header("x-amz-target").starts_with("Logs_") => {
             let action = header("x-amz-target").split('.').nth(1).unwrap_or_default().to_owned();
-            told.calls.push([("Action".to_owned(), action.clone()), ("body".to_owned(), body)].into());
+            told.calls.push(
+                [("Action".to_owned(), action.clone()), ("body".to_owned(), body), ("key".to_owned(), key)].into(),
+            );
             let next = told.answers.get_mut(&action).and_then(VecDeque::pop_front);
             let (code, text) = next.unwrap_or((200, "{}".to_owned()));
             (status(code), text)
