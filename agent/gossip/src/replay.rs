@@ -1,64 +1,32 @@
-//! Which datagrams of one sender were seen before (RFC 6479's idea: a window of bits below the highest counter).
+//! Which datagrams of one sender were seen before (RFC 6479's idea: a window below the highest counter).
+
+use std::collections::BTreeSet;
 
 /// Counters this far below the highest one seen are refused unseen. A node sends some 50 datagrams a second to all of
 /// its peers together (more while a newcomer learns), so this is seconds of reordering.
 pub const WINDOW: u64 = 1024;
 
-const WORDS: usize = (WINDOW / 64) as usize;
-
-/// The counters of one start of one sender. The first counter is accepted whatever it is.
+/// The counters within the window that were seen of one start of one sender. It counts for all its peers together, so the larger
+/// the fleet, the fewer they are.
 #[derive(Debug, Clone)]
-pub struct ReplayWindow {
-    highest: u64,
-    /// Bit `c % WINDOW` is set when counter `c` was seen, for the [`WINDOW`] counters up to `highest`.
-    seen: [u64; WORDS],
-}
+pub struct ReplayWindow(BTreeSet<u64>);
 
 impl ReplayWindow {
+    /// The first counter is accepted whatever it is.
     #[must_use]
     pub fn starting_with(counter: u64) -> Self {
-        let mut window = Self { highest: counter, seen: [0; WORDS] };
-        window.mark(counter);
-        window
+        Self([counter].into())
     }
 
     /// True for a counter not seen before and not too old; it counts as seen from then on.
     pub fn accept(&mut self, counter: u64) -> bool {
-        if counter > self.highest {
-            self.forget_between(self.highest, counter);
-            self.highest = counter;
-        } else if self.highest - counter >= WINDOW || self.is_marked(counter) {
-            return false;
+        let highest = self.0.last().map_or(counter, |highest| counter.max(*highest));
+        let is_too_old = |counter: &u64| highest - counter >= WINDOW;
+        while self.0.first().is_some_and(is_too_old) {
+            self.0.pop_first();
         }
-        self.mark(counter);
-        true
+        !is_too_old(&counter) && self.0.insert(counter)
     }
-
-    fn forget_between(&mut self, old: u64, new: u64) {
-        if new - old >= WINDOW {
-            self.seen = [0; WORDS];
-            return;
-        }
-        for counter in old + 1..=new {
-            let (word, bit) = place(counter);
-            self.seen[word] &= !bit;
-        }
-    }
-
-    fn mark(&mut self, counter: u64) {
-        let (word, bit) = place(counter);
-        self.seen[word] |= bit;
-    }
-
-    fn is_marked(&self, counter: u64) -> bool {
-        let (word, bit) = place(counter);
-        self.seen[word] & bit != 0
-    }
-}
-
-fn place(counter: u64) -> (usize, u64) {
-    let bit = counter % WINDOW;
-    ((bit / 64) as usize, 1 << (bit % 64))
 }
 
 #[cfg(test)]
