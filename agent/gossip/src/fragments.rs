@@ -3,7 +3,7 @@
 //! Only authenticated datagrams come here, so the bounds below hold against members that misbehave and against loss,
 //! not against strangers, who never get this far.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::codec::MAX_MESSAGE;
 use super::counters::{GossipCounters, Refusal};
 use super::replay::ReplayWindow;
-use super::seal::{Opened, Part};
+use super::seal::Opened;
 
 /// Senders remembered. The one not heard for longest gives way, and its replay window with it.
 const MAX_SENDERS: usize = 4_096;
@@ -44,9 +44,8 @@ pub struct Whole {
 #[derive(Debug, Default)]
 pub struct Senders {
     known: HashMap<NodeId, Origin>,
+    /// The oldest first.
     partial: Vec<Partial>,
-    partial_bytes: usize,
-    heard: u64,
 }
 
 #[derive(Debug)]
@@ -54,7 +53,6 @@ struct Origin {
     generation: u64,
     address: SocketAddr,
     window: ReplayWindow,
-    last_heard: u64,
     heard_at: Instant,
 }
 
@@ -64,8 +62,10 @@ struct Partial {
     generation: u64,
     message: u64,
     raw_length: u32,
-    parts: Vec<Option<Box<[u8]>>>,
-    missing: u16,
+    count: u16,
+    /// Those that have come, by index.
+    parts: BTreeMap<u16, Vec<u8>>,
+    /// Of memory that they take, about.
     bytes: usize,
     started: Instant,
 }
@@ -88,27 +88,26 @@ impl Senders {
         if part.count == 1 {
             return Ok(Some(Whole { bytes: datagram.body.to_vec(), raw_length: part.raw_length }));
         }
-        self.give_up_old(now, counters);
+        while self.partial.first().is_some_and(|oldest| now.duration_since(oldest.started) > MAX_AGE) {
+            self.give_up(0, counters);
+        }
         let at = match self.find(datagram, message) {
             Some(at) => at,
             None => self.begin(datagram, message, now, counters),
         };
         let partial = &mut self.partial[at];
-        if partial.parts.len() != usize::from(part.count) || partial.raw_length != part.raw_length {
-            self.drop_partial(at);
+        if (partial.count, partial.raw_length) != (part.count, part.raw_length) {
+            self.partial.remove(at);
             return Err(Refusal::Reassembly);
         }
-        if partial.add(part, datagram.body) {
-            self.partial_bytes += datagram.body.len();
+        partial.parts.insert(part.index, datagram.body.to_vec());
+        partial.bytes += datagram.body.len() + size_of::<(u16, Vec<u8>)>();
+        if partial.parts.len() == usize::from(part.count) {
+            let parts: Vec<Vec<u8>> = self.partial.remove(at).parts.into_values().collect();
+            return Ok(Some(Whole { bytes: parts.concat(), raw_length: part.raw_length }));
         }
-        if partial.missing == 0 {
-            let partial = self.drop_partial(at);
-            let raw_length = partial.raw_length;
-            return Ok(Some(Whole { bytes: partial.join(), raw_length }));
-        }
-        while self.partial_bytes > MAX_PARTIAL_BYTES {
-            self.drop_partial(0);
-            counters.refuse(Refusal::Reassembly);
+        while self.partial.iter().map(|partial| partial.bytes).sum::<usize>() > MAX_PARTIAL_BYTES {
+            self.give_up(0, counters);
         }
         Ok(None)
     }
@@ -118,7 +117,6 @@ impl Senders {
     /// # Errors
     /// [`Refusal::Replayed`] and [`Refusal::IdTwice`].
     pub fn refuse_replay(&mut self, datagram: &Opened<'_>, now: Instant) -> Result<(), Refusal> {
-        self.heard += 1;
         let sender = &datagram.sender;
         let counter = datagram.part.counter;
         if let Some(known) = self.known.get_mut(&sender.node) {
@@ -135,18 +133,17 @@ impl Senders {
             } else if !known.window.accept(counter) {
                 return Err(Refusal::Replayed);
             }
-            (known.last_heard, known.heard_at) = (self.heard, now);
+            known.heard_at = now;
             return Ok(());
         }
         if self.known.len() >= MAX_SENDERS {
-            let oldest = self.known.iter().min_by_key(|(_, known)| known.last_heard).map(|(node, _)| node.clone());
+            let oldest = self.known.iter().min_by_key(|(_, known)| known.heard_at).map(|(node, _)| node.clone());
             if let Some(oldest) = oldest {
                 self.known.remove(&oldest);
             }
         }
         let window = ReplayWindow::starting_with(counter);
-        let (generation, address) = (sender.generation, sender.address);
-        let known = Origin { generation, address, window, last_heard: self.heard, heard_at: now };
+        let known = Origin { generation: sender.generation, address: sender.address, window, heard_at: now };
         self.known.insert(sender.node.clone(), known);
         Ok(())
     }
@@ -167,62 +164,24 @@ impl Senders {
             (self.partial.len() >= MAX_PARTIAL).then_some(0)
         };
         if let Some(at) = gives_way {
-            self.drop_partial(at);
-            counters.refuse(Refusal::Reassembly);
+            self.give_up(at, counters);
         }
-        let partial = Partial::new(datagram, message, now);
-        self.partial_bytes += partial.bytes;
-        self.partial.push(partial);
-        self.partial.len() - 1
-    }
-
-    /// The oldest come first.
-    fn give_up_old(&mut self, now: Instant, counters: &GossipCounters) {
-        while self.partial.first().is_some_and(|partial| now.duration_since(partial.started) > MAX_AGE) {
-            self.drop_partial(0);
-            counters.refuse(Refusal::Reassembly);
-        }
-    }
-
-    fn drop_partial(&mut self, at: usize) -> Partial {
-        let partial = self.partial.remove(at);
-        self.partial_bytes -= partial.bytes;
-        partial
-    }
-}
-
-impl Partial {
-    fn new(datagram: &Opened<'_>, message: u64, now: Instant) -> Self {
-        let count = datagram.part.count;
-        Self {
+        self.partial.push(Partial {
             sender: datagram.sender.node.clone(),
             generation: datagram.sender.generation,
             message,
             raw_length: datagram.part.raw_length,
-            parts: vec![None; count.into()],
-            missing: count,
-            bytes: usize::from(count) * size_of::<Option<Box<[u8]>>>(),
+            count: datagram.part.count,
+            parts: BTreeMap::new(),
+            bytes: 0,
             started: now,
-        }
+        });
+        self.partial.len() - 1
     }
 
-    fn add(&mut self, part: Part, body: &[u8]) -> bool {
-        let slot = &mut self.parts[usize::from(part.index)];
-        if slot.is_some() {
-            return false;
-        }
-        *slot = Some(body.into());
-        self.missing -= 1;
-        self.bytes += body.len();
-        true
-    }
-
-    fn join(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.bytes);
-        for part in self.parts.iter().flatten() {
-            bytes.extend_from_slice(part);
-        }
-        bytes
+    fn give_up(&mut self, at: usize, counters: &GossipCounters) {
+        self.partial.remove(at);
+        counters.refuse(Refusal::Reassembly);
     }
 }
 

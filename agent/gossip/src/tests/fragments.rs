@@ -2,7 +2,7 @@ use mtxfleet_wire::ClusterName;
 use proptest::prelude::*;
 
 use super::*;
-use crate::seal::{Opener, Sealer, Sender};
+use crate::seal::{Opener, Part, Sealer, Sender};
 
 const KEY: [u8; 32] = [1; 32];
 
@@ -32,8 +32,8 @@ impl Line {
     }
 
     fn send(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
-        let room = self.sealer.room();
-        let count = bytes.len().div_ceil(room).max(1) as u16;
+        let max_body = self.sealer.room();
+        let count = bytes.len().div_ceil(max_body).max(1) as u16;
         let first = self.sealer.take_counters(count);
         let sealer = &mut self.sealer;
         let mut seal = |(index, body): (u16, &[u8])| {
@@ -41,7 +41,7 @@ impl Line {
             sealer.seal(Part { counter: first + u64::from(index), index, count, raw_length: 0 }, body, &mut out);
             out
         };
-        (0..count).zip(bytes.chunks(room)).map(&mut seal).collect()
+        (0..count).zip(bytes.chunks(max_body)).map(&mut seal).collect()
     }
 
     fn receive(&mut self, datagram: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
@@ -57,8 +57,7 @@ impl Line {
 
     fn assert_bounded(&self) {
         assert!(self.senders.partial.len() <= MAX_PARTIAL);
-        let bytes: usize = self.senders.partial.iter().map(|partial| partial.bytes).sum();
-        assert_eq!(bytes, self.senders.partial_bytes);
+        let bytes: usize = self.senders.partial.iter().flat_map(|partial| partial.parts.values()).map(Vec::len).sum();
         assert!(bytes <= MAX_PARTIAL_BYTES);
     }
 }
@@ -165,6 +164,7 @@ fn the_sender_not_heard_for_longest_is_forgotten_first() {
     let hear = |line: &mut Line, node: usize| {
         let sender = sender(&format!("n{node}"), 1);
         let part = Part { counter: 1, index: 0, count: 1, raw_length: 0 };
+        line.now += Duration::from_millis(1);
         let opened = Opened { sender, part, body: b"x", key: 0 };
         line.senders.take(&opened, line.now, &line.counters).map(|_| ())
     };
