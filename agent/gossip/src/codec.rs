@@ -34,13 +34,13 @@ impl Codec {
         })
     }
 
-    /// The bytes of `message`, and their length when decompressed (0: they are not compressed). What fits into `room`
+    /// The bytes of `message`, and their length when decompressed (0: they are not compressed). What fits into `max_body`
     /// bytes, one datagram, is not compressed.
-    pub fn encode(&mut self, message: &ChitchatMessage, room: usize) -> (&[u8], u32) {
+    pub fn encode(&mut self, message: &ChitchatMessage, max_body: usize) -> (&[u8], u32) {
         self.raw.clear();
         message.serialize(&mut self.raw);
         let raw_length = self.raw.len();
-        if raw_length <= room {
+        if raw_length <= max_body {
             return (&self.raw, 0);
         }
         self.compressed.clear();

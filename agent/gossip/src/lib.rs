@@ -50,7 +50,7 @@ use peers::View;
 use publish::{TooLong, encode};
 use reporting::report_peers;
 use seal::{Opener, Sealer, Sender};
-use sealed_transport::{Outlet, SealedSocket, SealedTransport};
+use sealed_transport::{Outlet, SealedSocket, SealedTransport, SimulatedLoss};
 use seeds::Seeder;
 
 /// Questions and answers of others that wait to be looked at; more are as good as lost.
@@ -172,7 +172,8 @@ impl Gossip {
         let codec = Codec::new().map_err(|error| GossipError::Start(format!("no memory for zstd: {error}")))?;
         let (probes_in, probes) = mpsc::channel(PROBES_WAITING);
         let mut sealed = SealedSocket::new(out.clone(), me.clone(), opener, codec, probes_in);
-        sealed.loss = (settings.lose_in_1000.into(), Random::new(nonces));
+        let in_1000 = settings.lose_in_1000.into();
+        sealed.loss = (in_1000 > 0).then(|| SimulatedLoss { in_1000, random: Random::new(nonces) });
         let transport = SealedTransport(Mutex::new(Some(sealed)));
         let handle = chitchat::spawn_chitchat(chitchat_config(&settings, &me), Vec::new(), &transport)
             .await

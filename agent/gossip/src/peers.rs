@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::counters::GossipCounters;
 use super::detector::{Detector, Heard};
-use super::probe::{Probe, Received, Subject};
+use super::probe::{Received, Subject};
 use super::publish::{CAMERAS, CONTROLS, DECISIONS, DRAIN, FACTS, LEFT, LOAD, MOVES, PLAN, SETTINGS, STREAMS, TERMS};
 
 /// A run of this node whose heartbeat stands still for so many looks (5 s) is over.
@@ -38,7 +38,7 @@ pub enum Change {
 pub struct View {
     me: NodeId,
     my_generation: u64,
-    detector: Detector,
+    pub detector: Detector,
     known: BTreeMap<NodeId, ParsedPeer>,
     looks: u64,
     counters: Arc<GossipCounters>,
@@ -120,6 +120,7 @@ impl View {
         let looks = self.looks;
         self.known.retain(|_, known| known.seen_at == looks);
         self.detector.end_look();
+        self.counters.figures().doubts = self.detector.doubts();
         if self.known.len() < before {
             change = Change::Matters;
         }
@@ -135,18 +136,6 @@ impl View {
     pub fn peers(&self) -> Vec<Peer> {
         let staying = self.known.iter().filter(|(_, known)| !known.left);
         staying.map(|(node, known)| Peer { alive: self.detector.is_alive(node), ..known.peer.clone() }).collect()
-    }
-
-    /// Whether somebody fell silent so lately that others keep time over it.
-    #[must_use]
-    pub fn somebody_fell_silent(&self) -> bool {
-        self.detector.somebody_fell_silent()
-    }
-
-    /// What is to be asked and answered, by address.
-    pub fn take_probes(&mut self) -> std::vec::Drain<'_, (SocketAddr, Probe)> {
-        self.counters.figures().doubts = self.detector.doubts();
-        self.detector.take_probes()
     }
 
     /// Takes in what another asks, or answers.

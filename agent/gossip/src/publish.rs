@@ -78,10 +78,10 @@ fn encode_shard(streams: &[&StreamReport]) -> (Option<String>, usize) {
     let length = |text: Result<String, TooLong>| text.map_or(usize::MAX, |text| text.len() + 1);
     // Legs of a stream stand in `"legs":[],`.
     let with_legs = |length: usize| length.saturating_add(10);
-    let mut room = MAX_GOSSIP_VALUE - 1;
+    let mut free = MAX_GOSSIP_VALUE - 1;
     let mut take = |length: usize| {
-        let fits = length <= room;
-        room -= if fits { length } else { 0 };
+        let fits = length <= free;
+        free -= if fits { length } else { 0 };
         fits
     };
     let bare = |stream: &StreamReport| StreamReport { legs: Vec::new(), ..stream.clone() };

@@ -50,12 +50,14 @@ pub(super) async fn report_peers(
                     change.max(handle.with_chitchat(|chitchat| view.look(chitchat, since_last)).await)
                 }
             };
-            for (to, probe) in view.take_probes() {
+            for (to, probe) in view.detector.take_probes() {
                 out.probe(to, &probe);
             }
             pending = pending.max(change);
             let due = match pending {
-                Change::None | Change::Figures if view.somebody_fell_silent() => sent.elapsed() >= WATCHED_EVERY,
+                Change::None | Change::Figures if view.detector.somebody_fell_silent() => {
+                    sent.elapsed() >= WATCHED_EVERY
+                }
                 Change::None => false,
                 Change::Figures => sent.elapsed() >= FIGURES_EVERY,
                 Change::Matters => true,

@@ -20,6 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use bytes::Buf as _;
 use hmac::{Hmac, Mac};
 use mtxfleet_seal::{Cipher, NONCE, TAG};
 use mtxfleet_wire::{ClusterName, NodeId};
@@ -101,7 +102,7 @@ impl Sealer {
 
     /// Bytes of body that fit into one datagram.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn max_body(&self) -> usize {
         MAX_DATAGRAM - CLEAR - NONCE - self.sender.len() - 8 - TAG
     }
 
@@ -110,9 +111,9 @@ impl Sealer {
         self.next_counter.fetch_add(count.into(), Relaxed)
     }
 
-    /// Writes the sealed datagram over `out`. `body` must not be longer than [`Sealer::room`].
+    /// Writes the sealed datagram over `out`. `body` must not be longer than [`Sealer::max_body`].
     pub fn seal(&mut self, part: Part, body: &[u8], out: &mut Vec<u8>) {
-        debug_assert!(body.len() <= self.room());
+        debug_assert!(body.len() <= self.max_body());
         self.nonce[16..].copy_from_slice(&part.counter.to_be_bytes());
         out.clear();
         out.extend_from_slice(&self.cluster.clear);
@@ -165,15 +166,13 @@ impl Opener {
         if *clear != self.cluster.clear {
             return Err(Refusal::OtherCluster);
         }
-        let (nonce, rest) = rest.split_at_mut(NONCE);
-        let nonce: [u8; NONCE] = (&*nonce).try_into().map_err(|_| Refusal::Truncated)?;
-        let (sealed, tag) = rest.split_at_mut(rest.len() - TAG);
-        let tag: [u8; TAG] = (&*tag).try_into().map_err(|_| Refusal::Truncated)?;
+        let (nonce, rest) = rest.split_first_chunk_mut::<NONCE>().ok_or(Refusal::Truncated)?;
+        let (sealed, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(Refusal::Truncated)?;
         // The cipher checks the tag before it decrypts, so a key that does not fit leaves the bytes as they were.
         let key = self
             .ciphers
             .iter()
-            .position(|cipher| cipher.open(&nonce, &self.cluster.associated, sealed, &tag))
+            .position(|cipher| cipher.open(nonce, &self.cluster.associated, sealed, tag))
             .ok_or(Refusal::Forged)?;
         let counter = u64::from_be_bytes(nonce[16..].try_into().map_err(|_| Refusal::Truncated)?);
         let (sender, part, body) = decode(counter, sealed).ok_or(Refusal::Unreadable)?;
@@ -229,31 +228,18 @@ fn encode_sender(sender: &Sender) -> Vec<u8> {
 
 pub(crate) fn decode(counter: u64, bytes: &[u8]) -> Option<(Sender, Part, &[u8])> {
     let (&id_length, rest) = bytes.split_first()?;
-    let (id, rest) = rest.split_at_checked(id_length.into())?;
+    let (id, mut rest) = rest.split_at_checked(id_length.into())?;
     let node = NodeId::new(std::str::from_utf8(id).ok()?).ok()?;
-    let (&family, rest) = rest.split_first()?;
-    let (ip, rest) = match family {
-        4 => rest.split_first_chunk::<4>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
-        6 => rest.split_first_chunk::<16>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+    let ip = match rest.try_get_u8().ok()? {
+        4 => IpAddr::V4(rest.try_get_u32().ok()?.into()),
+        6 => IpAddr::V6(rest.try_get_u128().ok()?.into()),
         _ => return None,
     };
-    let (port, rest) = rest.split_first_chunk()?;
-    let (generation, rest) = rest.split_first_chunk()?;
-    let (index, rest) = rest.split_first_chunk()?;
-    let (count, rest) = rest.split_first_chunk()?;
-    let (raw_length, body) = rest.split_first_chunk()?;
-    let sender = Sender {
-        node,
-        address: SocketAddr::new(ip, u16::from_be_bytes(*port)),
-        generation: u64::from_be_bytes(*generation),
-    };
-    let part = Part {
-        counter,
-        index: u16::from_be_bytes(*index),
-        count: u16::from_be_bytes(*count),
-        raw_length: u32::from_be_bytes(*raw_length),
-    };
-    Some((sender, part, body))
+    let address = SocketAddr::new(ip, rest.try_get_u16().ok()?);
+    let sender = Sender { node, address, generation: rest.try_get_u64().ok()? };
+    let (index, count) = (rest.try_get_u16().ok()?, rest.try_get_u16().ok()?);
+    let part = Part { counter, index, count, raw_length: rest.try_get_u32().ok()? };
+    Some((sender, part, rest))
 }
 
 #[cfg(test)]

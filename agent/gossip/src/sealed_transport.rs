@@ -66,7 +66,7 @@ impl Outlet {
 
     /// In as many datagrams as it takes, until one is not sent. `raw_length` as in [`Part`].
     async fn message(&mut self, to: SocketAddr, bytes: &[u8], raw_length: u32) {
-        let bodies = bytes.chunks(self.sealer.room());
+        let bodies = bytes.chunks(self.sealer.max_body());
         let Ok(count) = u16::try_from(bodies.len()) else {
             self.counters.figures().send_failures += 1;
             return;
@@ -98,6 +98,12 @@ impl Outlet {
     }
 }
 
+/// Datagrams that are thrown away on arrival, for tests and benches.
+pub struct SimulatedLoss {
+    pub in_1000: u64,
+    pub random: Random,
+}
+
 pub struct SealedSocket {
     out: Outlet,
     me: Sender,
@@ -105,8 +111,7 @@ pub struct SealedSocket {
     senders: Senders,
     codec: Codec,
     probes: mpsc::Sender<Received>,
-    /// Datagrams lost on purpose, for tests and benches: so many of a thousand that arrive, by a fixed generator.
-    pub loss: (u64, Random),
+    pub loss: Option<SimulatedLoss>,
     /// Handshakes of rounds, sent or not.
     begun: u64,
     counters: Arc<GossipCounters>,
@@ -119,8 +124,8 @@ impl SealedSocket {
     pub fn new(out: Outlet, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
         // One byte more than is ever sent tells an oversize datagram from one of full size.
         let inbound = vec![0; MAX_DATAGRAM + 1].into();
-        let (senders, loss, counters) = (Senders::default(), (0, Random::new(0)), Arc::clone(&out.counters));
-        Self { out, me, opener, senders, codec, probes, loss, begun: 0, counters, inbound }
+        let (senders, counters) = (Senders::default(), Arc::clone(&out.counters));
+        Self { out, me, opener, senders, codec, probes, loss: None, begun: 0, counters, inbound }
     }
 
     fn is_left_out(&mut self, message: &ChitchatMessage) -> bool {
@@ -224,7 +229,7 @@ impl Socket for SealedSocket {
         if to == self.me.address || self.is_left_out(&message) {
             return Ok(());
         }
-        let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.room());
+        let (bytes, raw_length) = self.codec.encode(&message, self.out.sealer.max_body());
         self.out.message(to, bytes, raw_length).await;
         if matches!(message, ChitchatMessage::Ack { .. }) {
             self.counters.handshakes.fetch_add(1, Relaxed);
@@ -244,8 +249,7 @@ impl Socket for SealedSocket {
                     continue;
                 }
             };
-            let (in_1000, random) = &mut self.loss;
-            if random.in_1000(*in_1000) {
+            if self.loss.as_mut().is_some_and(|loss| loss.random.in_1000(loss.in_1000)) {
                 continue;
             }
             self.counters.figures().datagrams_in += 1;

@@ -222,13 +222,13 @@ impl<A> Silence<A> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
-    use crate::detector::quiet_looks;
+
+    /// Two rounds of 200 ms.
+    const QUIET_AT: u32 = 4;
 
     fn heard() -> Silence<u8> {
-        let mut silence = Silence::new(quiet_looks(Duration::from_millis(200)));
+        let mut silence = Silence::new(QUIET_AT);
         silence.heartbeat();
         silence
     }
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_node_never_heard_is_neither_alive_nor_asked() {
-        let mut silence: Silence<u8> = Silence::new(quiet_looks(Duration::from_millis(200)));
+        let mut silence: Silence<u8> = Silence::new(QUIET_AT);
         assert_eq!(run(&mut silence, 1), (Some(1), Vec::new()));
         assert!(!silence.called(1, 1) && !silence.told(true));
         silence.vouched();

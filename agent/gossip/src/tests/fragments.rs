@@ -32,7 +32,7 @@ impl Line {
     }
 
     fn send(&mut self, bytes: &[u8]) -> Vec<Vec<u8>> {
-        let max_body = self.sealer.room();
+        let max_body = self.sealer.max_body();
         let count = bytes.len().div_ceil(max_body).max(1) as u16;
         let first = self.sealer.take_counters(count);
         let sealer = &mut self.sealer;

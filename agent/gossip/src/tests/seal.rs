@@ -73,11 +73,11 @@ fn a_datagram_too_long_is_refused_unread() {
 fn a_full_datagram_has_the_full_length_whatever_the_sender_is_called() {
     for (node, address) in [("n", "127.0.0.1:1"), (&"x".repeat(128), "[2001:db8::1]:65535")] {
         let mut sealer = Sealer::new(&cluster("fleet"), &[1; 32], &sender(node, address), [3; 16]);
-        let body = vec![7; sealer.room()];
+        let body = vec![7; sealer.max_body()];
         let mut out = Vec::new();
         sealer.seal(Part { counter: 1, index: 0, count: 1, raw_length: 0 }, &body, &mut out);
         assert_eq!(out.len(), MAX_DATAGRAM);
-        assert!(sealer.room() >= 984);
+        assert!(sealer.max_body() >= 984);
         let opener = Opener::new(&cluster("fleet"), &[[1; 32]]);
         assert_eq!(opener.open(&mut out).unwrap().sender, sender(node, address));
     }
