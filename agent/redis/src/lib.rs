@@ -61,7 +61,7 @@ pub enum OpenError {
     NoTls,
 }
 
-/// There is no connection.
+/// There is no connection, or a command over it failed: whether Redis has carried that out is then unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("Redis did not answer within {0:?}")]
@@ -243,7 +243,11 @@ async fn connect(client: &Client) -> RedisResult<MultiplexedConnection> {
     client.get_multiplexed_async_connection_with_config(&config).await
 }
 
-async fn within<T>(limit: Duration, command: impl Future<Output = RedisResult<T>>) -> Result<T, ConnectError> {
+/// The answer to a command, if that comes in time.
+///
+/// # Errors
+/// [`ConnectError::TimedOut`], [`ConnectError::Redis`].
+pub async fn within<T>(limit: Duration, command: impl Future<Output = RedisResult<T>>) -> Result<T, ConnectError> {
     match tokio::time::timeout(limit, command).await {
         Ok(result) => Ok(result?),
         Err(_) => Err(ConnectError::TimedOut(limit)),

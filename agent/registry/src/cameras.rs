@@ -5,7 +5,7 @@ use std::time::Duration;
 use mtxfleet_node::inventory::{CameraFields, is_too_much};
 use tokio::sync::mpsc;
 
-use super::{Backoff, Link, Problem, RegistryEvent};
+use super::{Backoff, ConnectError, Link, RegistryEvent};
 
 const READ_EVERY: Duration = Duration::from_secs(5);
 
@@ -21,7 +21,7 @@ pub(super) async fn run(link: Link, events: mpsc::Sender<RegistryEvent>) {
     }
 }
 
-async fn follow(link: &Link, events: &mpsc::Sender<RegistryEvent>, backoff: &mut Backoff) -> Result<(), Problem> {
+async fn follow(link: &Link, events: &mpsc::Sender<RegistryEvent>, backoff: &mut Backoff) -> Result<(), ConnectError> {
     let mut connection = link.connect().await?;
     let mut last = None;
     loop {

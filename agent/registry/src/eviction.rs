@@ -2,14 +2,17 @@
 
 use redis::aio::MultiplexedConnection;
 
-use super::{Link, Problem};
+use super::{ConnectError, Link};
 
 /// The policy by which it deletes some; `None` where it refuses writes instead, has no bound on its memory, or does not let
 /// this agent see that.
-pub(super) async fn policy(link: &Link, connection: &mut MultiplexedConnection) -> Result<Option<String>, Problem> {
+pub(super) async fn policy(
+    link: &Link,
+    connection: &mut MultiplexedConnection,
+) -> Result<Option<String>, ConnectError> {
     match link.ask::<String>(connection, redis::cmd("INFO").arg("memory")).await {
         Ok(info) => Ok(evicting(&info).map(str::to_owned)),
-        Err(Problem::Redis(_)) => Ok(None),
+        Err(ConnectError::Redis(_)) => Ok(None),
         Err(problem) => Err(problem),
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::scripts::odd;
 use super::stats::add;
-use super::{Link, Problem, RegistryEvent, within};
+use super::{ConnectError, Link, RegistryEvent, within};
 
 /// Asks come one at a time, with a release or two beside.
 const ASKS_WAITING: usize = 16;
@@ -20,7 +20,7 @@ const ASKS_WAITING: usize = 16;
 static LEASE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("lease.lua")));
 
 #[derive(Debug)]
-enum LeaseCommand {
+pub(super) enum LeaseCommand {
     Ask(LeaseOrder),
     Flush(oneshot::Sender<()>),
 }
@@ -49,7 +49,7 @@ impl LeaseTask {
 
     async fn answer(&mut self, order: &LeaseOrder) -> LeaseAnswer {
         let limit = order.ttl / 3;
-        let answer = tokio::time::timeout(limit, self.ask(order)).await.unwrap_or(Err(Problem::TimedOut(limit)));
+        let answer = tokio::time::timeout(limit, self.ask(order)).await.unwrap_or(Err(ConnectError::TimedOut(limit)));
         answer.unwrap_or_else(|problem| {
             add(&self.link.stats.failures, 1);
             LeaseAnswer::Unreachable(problem.to_string())
@@ -57,7 +57,7 @@ impl LeaseTask {
     }
 
     /// After a failure, whatever it was, the connection is given up: a new one may lead to another, better Redis.
-    async fn ask(&mut self, order: &LeaseOrder) -> Result<LeaseAnswer, Problem> {
+    async fn ask(&mut self, order: &LeaseOrder) -> Result<LeaseAnswer, ConnectError> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.link.connect().await?,
@@ -74,7 +74,11 @@ impl LeaseTask {
         Ok(answer)
     }
 
-    async fn call(&self, connection: &mut MultiplexedConnection, order: &LeaseOrder) -> Result<LeaseAnswer, Problem> {
+    async fn call(
+        &self,
+        connection: &mut MultiplexedConnection,
+        order: &LeaseOrder,
+    ) -> Result<LeaseAnswer, ConnectError> {
         let keys = &self.link.keys;
         let (word, number) = match order.ask {
             LeaseAsk::Take { floor } => ("take", floor),
@@ -97,7 +101,7 @@ impl LeaseTask {
     }
 
     /// `WAIT` counts replicas that have all that this connection wrote.
-    async fn replicated(&self, connection: &mut MultiplexedConnection, limit: Duration) -> Result<bool, Problem> {
+    async fn replicated(&self, connection: &mut MultiplexedConnection, limit: Duration) -> Result<bool, ConnectError> {
         let mut wait = redis::cmd("WAIT");
         wait.arg(self.replicas).arg(limit.as_millis() as u64);
         let have: u32 = within(limit * 2, wait.query_async(connection)).await?;
@@ -125,31 +129,9 @@ fn understand(said: &[String]) -> RedisResult<LeaseAnswer> {
     })
 }
 
-/// Sends orders to the task; when it cannot keep up, they are answered at once.
-#[derive(Debug, Clone)]
-pub(super) struct LeaseDesk {
-    commands: mpsc::Sender<LeaseCommand>,
-    events: mpsc::Sender<RegistryEvent>,
-}
-
-impl LeaseDesk {
-    pub(super) fn ask(&self, order: LeaseOrder) {
-        let (role, number) = (order.role, order.number);
-        if self.commands.try_send(LeaseCommand::Ask(order)).is_err() {
-            let answer = LeaseAnswer::Unreachable("too many asks for a lease are waiting".to_owned());
-            let _ = self.events.try_send(RegistryEvent::Lease { role, number, answer });
-        }
-    }
-
-    pub(super) async fn flush(&self) -> bool {
-        let (done, wait) = oneshot::channel();
-        self.commands.send(LeaseCommand::Flush(done)).await.is_ok() && wait.await.is_ok()
-    }
-}
-
 /// Starts the task.
-pub(super) fn start(link: Link, replicas: u32, events: mpsc::Sender<RegistryEvent>) -> LeaseDesk {
+pub(super) fn start(link: Link, replicas: u32, events: mpsc::Sender<RegistryEvent>) -> mpsc::Sender<LeaseCommand> {
     let (commands, queue) = mpsc::channel(ASKS_WAITING);
-    tokio::spawn(LeaseTask { link, replicas, connection: None }.run(queue, events.clone()));
-    LeaseDesk { commands, events }
+    tokio::spawn(LeaseTask { link, replicas, connection: None }.run(queue, events));
+    commands
 }

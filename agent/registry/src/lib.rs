@@ -41,11 +41,13 @@ use mtxfleet_node::effect::Projection;
 use mtxfleet_node::event::Admission;
 use mtxfleet_node::inventory::CameraFields;
 use mtxfleet_node::sizing::fenced::FencedWrites;
-use mtxfleet_redis::{ConnectError, OpenError, Redis};
+use mtxfleet_redis::{ConnectError, OpenError, Redis, within};
 use mtxfleet_wire::{ClusterName, DrainId, FleetEvent, NodeId, RegistryKeys, Role, Token, WorkerReport};
 use redis::FromRedisValue;
 use redis::aio::MultiplexedConnection;
 use tokio::sync::{mpsc, oneshot, watch};
+
+use self::lease::LeaseCommand;
 
 /// An event that could not be written for this long is dropped and counted: workers have had it by SSE.
 pub const EVENT_KEPT: Duration = Duration::from_secs(60);
@@ -169,7 +171,7 @@ fn spawn_while_heard(events: &mpsc::Sender<RegistryEvent>, task: impl Future<Out
 pub struct RegistryHandle {
     commands: mpsc::Sender<Command>,
     projection: watch::Sender<Option<Arc<Projection>>>,
-    leases: lease::LeaseDesk,
+    leases: mpsc::Sender<LeaseCommand>,
     events: mpsc::Sender<RegistryEvent>,
     workers: RecordsInRedis,
     stats: Arc<RegistryStats>,
@@ -192,7 +194,11 @@ impl RegistryHandle {
 
     /// Asks for a lease; [`RegistryEvent::Lease`] is the answer, always, within a third of the lease's TTL.
     pub fn lease(&self, order: LeaseOrder) {
-        self.leases.ask(order);
+        let (role, number) = (order.role, order.number);
+        if self.leases.try_send(LeaseCommand::Ask(order)).is_err() {
+            let answer = LeaseAnswer::Unreachable("too many asks for a lease are waiting".to_owned());
+            let _ = self.events.try_send(RegistryEvent::Lease { role, number, answer });
+        }
     }
 
     /// Writes as an orchestrator; [`RegistryEvent::Fenced`] is the answer, always. Not tried again when Redis is away.
@@ -224,10 +230,8 @@ impl RegistryHandle {
 
     /// Waits until everything ordered before is written, at most `within`. True when it is.
     pub async fn flush(&self, within: Duration) -> bool {
-        let (done, wait) = oneshot::channel();
-        let flushed = async {
-            self.leases.flush().await && self.commands.send(Command::Flush(done)).await.is_ok() && wait.await.is_ok()
-        };
+        let flushed =
+            async { flush(&self.leases, LeaseCommand::Flush).await && flush(&self.commands, Command::Flush).await };
         tokio::time::timeout(within, flushed).await.unwrap_or(false)
     }
 
@@ -241,6 +245,12 @@ impl RegistryHandle {
     pub fn stats(&self) -> &Arc<RegistryStats> {
         &self.stats
     }
+}
+
+/// Waits until a task has done all that it was told before. False: it has ended.
+async fn flush<C>(commands: &mpsc::Sender<C>, command: fn(oneshot::Sender<()>) -> C) -> bool {
+    let (done, wait) = oneshot::channel();
+    commands.send(command(done)).await.is_ok() && wait.await.is_ok()
 }
 
 #[derive(Debug)]
@@ -271,7 +281,7 @@ impl QueuedEvent {
     }
 }
 
-/// What both tasks need to talk to Redis.
+/// What each task needs to talk to Redis.
 #[derive(Debug, Clone)]
 struct Link {
     redis: Redis,
@@ -288,15 +298,15 @@ impl Link {
     }
 
     /// To the server that has the fleet's keys. Time limits are put around each command (see `within`).
-    async fn connect(&self) -> Result<MultiplexedConnection, Problem> {
-        Ok(self.redis.connect(&self.keys.nodes(), self.timeout).await?)
+    async fn connect(&self) -> Result<MultiplexedConnection, ConnectError> {
+        self.redis.connect(&self.keys.nodes(), self.timeout).await
     }
 
     async fn ask<T: FromRedisValue>(
         &self,
         connection: &mut MultiplexedConnection,
         command: &redis::Cmd,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, ConnectError> {
         within(self.timeout, command.query_async(connection)).await
     }
 
@@ -306,7 +316,7 @@ impl Link {
         connection: &mut MultiplexedConnection,
         key: &str,
         mut take: impl FnMut(Vec<(String, String)>) -> bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), ConnectError> {
         let mut cursor = 0_u64;
         loop {
             let (next, fields) =
@@ -319,29 +329,9 @@ impl Link {
     }
 
     /// Redis's clock, in milliseconds since 1970.
-    async fn redis_now(&self, connection: &mut MultiplexedConnection) -> Result<u64, Problem> {
+    async fn redis_now(&self, connection: &mut MultiplexedConnection) -> Result<u64, ConnectError> {
         let (seconds, micros): (u64, u64) = self.ask(connection, &redis::cmd("TIME")).await?;
         Ok(seconds * 1_000 + micros / 1_000)
-    }
-}
-
-/// Why a command failed. Whether Redis has carried it out is then unknown.
-#[derive(Debug, thiserror::Error)]
-enum Problem {
-    #[error(transparent)]
-    Connect(#[from] ConnectError),
-    #[error("Redis did not answer within {0:?}")]
-    TimedOut(Duration),
-    #[error("Redis: {0}")]
-    Redis(#[from] redis::RedisError),
-    #[error("an admission reached Redis too late; its clock may have jumped")]
-    Late,
-}
-
-async fn within<T>(limit: Duration, command: impl Future<Output = redis::RedisResult<T>>) -> Result<T, Problem> {
-    match tokio::time::timeout(limit, command).await {
-        Ok(result) => Ok(result?),
-        Err(_) => Err(Problem::TimedOut(limit)),
     }
 }
 

@@ -7,7 +7,7 @@ use redis::streams::StreamReadReply;
 use tokio::sync::mpsc;
 
 use super::stats::add;
-use super::{Backoff, Link, Problem, RegistryEvent, within};
+use super::{Backoff, ConnectError, Link, RegistryEvent, within};
 
 /// How long one read blocks. Longer would find a Redis that hangs later.
 const BLOCK: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ async fn follow(
     events: &mpsc::Sender<RegistryEvent>,
     last: &mut Option<Position>,
     backoff: &mut Backoff,
-) -> Result<(), Problem> {
+) -> Result<(), ConnectError> {
     let mut connection = link.connect().await?;
     let now = link.redis_now(&mut connection).await?;
     backoff.reset();

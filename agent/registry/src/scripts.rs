@@ -29,7 +29,7 @@ static FENCED: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("fen
 
 /// How a delta is to be applied.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Manner<'a> {
+pub(super) struct WriteMode<'a> {
     /// The node record as last written.
     pub expected: &'a str,
     /// Remove whatever of this node is not listed.
@@ -73,13 +73,13 @@ pub(super) async fn project(
     keys: &RegistryKeys,
     node: &NodeId,
     delta: &Delta<'_>,
-    manner: Manner<'_>,
+    mode: WriteMode<'_>,
 ) -> RedisResult<Projected> {
     let mut call = PROJECT.prepare_invoke();
     call.key(keys.schema()).key(keys.nodes()).key(keys.streams()).key(keys.legs());
     call.key(keys.drains_under_way()).key(keys.workers()).key(keys.emptied());
-    call.arg(SCHEMA).arg(GHOST_AFTER.as_millis() as u64).arg(node.as_str()).arg(manner.expected);
-    call.arg(u8::from(manner.full)).arg(u8::from(manner.release)).arg(u8::from(manner.recorded));
+    call.arg(SCHEMA).arg(GHOST_AFTER.as_millis() as u64).arg(node.as_str()).arg(mode.expected);
+    call.arg(u8::from(mode.full)).arg(u8::from(mode.release)).arg(u8::from(mode.recorded));
     call.arg(CHECKPOINT_KEPT.as_millis() as u64).arg(&delta.node);
     add_records(&mut call, &delta.streams.set);
     call.arg(delta.streams.remove.len()).arg(&delta.streams.remove);
@@ -100,7 +100,7 @@ pub(super) async fn project(
 }
 
 /// `not_after`: Redis's own clock in milliseconds since 1970, after which nobody waits for the answer. `recorded` as in
-/// [`Manner`].
+/// [`WriteMode`].
 pub(super) async fn admit(
     connection: &mut MultiplexedConnection,
     keys: &RegistryKeys,

@@ -29,7 +29,7 @@ pub struct RegistryStats {
     pub worker_reports: AtomicU64,
     /// Records in Redis that could not be read, or have a newer schema.
     pub records_skipped: AtomicU64,
-    trouble: Mutex<Option<(&'static Kind, String)>>,
+    finding: Mutex<Option<(&'static Kind, String)>>,
 }
 
 impl RegistryStats {
@@ -38,22 +38,22 @@ impl RegistryStats {
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let stats = Arc::clone(self);
         Box::new(move || {
-            let trouble = stats.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-            trouble.iter().map(|(kind, why)| kind.found(&node, why.as_str())).collect()
+            let finding = stats.finding.lock().unwrap_or_else(PoisonError::into_inner);
+            finding.iter().map(|(kind, why)| kind.found(&node, why.as_str())).collect()
         })
     }
 
     pub(super) fn is_away(&self, why: &str) {
-        self.ails(Some((&kinds::REDIS_AWAY, why.to_owned())));
+        self.note(Some((&kinds::REDIS_AWAY, why.to_owned())));
     }
 
     pub(super) fn answered_after(&self, time: Duration) {
         let why = || (&kinds::REDIS_SLOW, format!("an answer takes more than {} ms", SLOW.as_millis()));
-        self.ails((time >= SLOW).then(why));
+        self.note((time >= SLOW).then(why));
     }
 
-    fn ails(&self, trouble: Option<(&'static Kind, String)>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    fn note(&self, finding: Option<(&'static Kind, String)>) {
+        *self.finding.lock().unwrap_or_else(PoisonError::into_inner) = finding;
     }
 
     /// For `/metrics`.

@@ -16,10 +16,11 @@ use tokio::time::Instant;
 
 use super::eviction;
 use super::projection::Written;
-use super::scripts::{self, Admitted, GHOST_AFTER, Manner, Projected};
+use super::scripts::{self, Admitted, GHOST_AFTER, Projected, WriteMode};
 use super::stats::add;
 use super::{
-    AdmitRequest, Backoff, Command, EVENT_KEPT, EVENTS_WAITING, Link, Problem, QueuedEvent, RegistryEvent, Seed, within,
+    AdmitRequest, Backoff, Command, ConnectError, EVENT_KEPT, EVENTS_WAITING, Link, QueuedEvent, RegistryEvent, Seed,
+    within,
 };
 
 /// An idle connection is tried this often, so that a Redis that went away unseen is missed.
@@ -36,6 +37,8 @@ const DRAINS_KNOWN_AFTER: Duration = Duration::from_secs(3);
 /// Events written in one round trip.
 const EVENTS_AT_ONCE: usize = 64;
 
+const LATE: &str = "an admission reached Redis too late; its clock may have jumped";
+
 /// Records of drains kept.
 const DRAIN_RECORDS: usize = 1_000;
 
@@ -46,7 +49,7 @@ pub(super) struct Task {
     newest: watch::Receiver<Option<Arc<Projection>>>,
     out: mpsc::Sender<RegistryEvent>,
 
-    state: State,
+    state: LinkState,
     backoff: Backoff,
     /// What was last said by [`RegistryEvent::Reachable`].
     said: Option<bool>,
@@ -61,7 +64,7 @@ pub(super) struct Task {
     /// A place that could not be freed yet.
     release: Option<NodeId>,
     /// Said once: Redis lets this agent publish nothing.
-    is_mute: bool,
+    may_not_publish: bool,
     /// When it was found without what this node had written.
     emptied: Option<Instant>,
     /// When this node's record was written last, over whatever connection.
@@ -70,7 +73,7 @@ pub(super) struct Task {
     evicts: Option<String>,
 }
 
-enum State {
+enum LinkState {
     Up(Up),
     Down { retry: Instant, why: String },
 }
@@ -108,7 +111,7 @@ impl Task {
             commands,
             newest,
             out,
-            state: State::Down { retry: Instant::now(), why: "not connected yet".to_owned() },
+            state: LinkState::Down { retry: Instant::now(), why: "not connected yet".to_owned() },
             backoff: Backoff::new(),
             said: None,
             told: String::new(),
@@ -117,7 +120,7 @@ impl Task {
             flushes: Vec::new(),
             admitted: false,
             release: None,
-            is_mute: false,
+            may_not_publish: false,
             emptied: None,
             recorded: None,
             evicts: None,
@@ -127,8 +130,8 @@ impl Task {
     pub(super) async fn run(mut self) {
         loop {
             let due = match &self.state {
-                State::Down { retry, .. } => *retry,
-                State::Up(up) => up.seeds_due.min(up.answered + PROBE_EVERY),
+                LinkState::Down { retry, .. } => *retry,
+                LinkState::Up(up) => up.seeds_due.min(up.answered + PROBE_EVERY),
             };
             tokio::select! {
                 command = self.commands.recv() => match command {
@@ -169,14 +172,14 @@ impl Task {
     async fn due(&mut self) {
         let now = Instant::now();
         let result = match &mut self.state {
-            State::Down { .. } => self.connect().await,
-            State::Up(up) if up.seeds_due <= now => self.read_seeds().await,
-            State::Up(up) => self.link.ask(&mut up.connection, &redis::cmd("PING")).await,
+            LinkState::Down { .. } => self.connect().await,
+            LinkState::Up(up) if up.seeds_due <= now => self.read_seeds().await,
+            LinkState::Up(up) => self.link.ask(&mut up.connection, &redis::cmd("PING")).await,
         };
         self.settle(result).await;
     }
 
-    async fn connect(&mut self) -> Result<(), Problem> {
+    async fn connect(&mut self) -> Result<(), ConnectError> {
         self.forget_old_events();
         let mut connection = self.link.connect().await?;
         let clock = (self.link.redis_now(&mut connection).await?, Instant::now());
@@ -189,14 +192,14 @@ impl Task {
         self.written = Written::default();
         let now = Instant::now();
         self.state =
-            State::Up(Up { connection, clock, fresh: true, written_whole: now, answered: now, seeds_due: now });
+            LinkState::Up(Up { connection, clock, fresh: true, written_whole: now, answered: now, seeds_due: now });
         Ok(())
     }
 
     /// Redis is there once it has taken all of it: one that answers and takes no events would be back ten times a second.
     async fn write_what_waits(&mut self) {
         loop {
-            let State::Up(_) = &self.state else { return };
+            let LinkState::Up(_) = &self.state else { return };
             let result = if let Some(projection) = self.not_held() {
                 self.project(&projection).await
             } else if let Some(node) = self.release.clone() {
@@ -227,9 +230,9 @@ impl Task {
         self.recorded.is_some_and(|at| at.elapsed() < GHOST_AFTER)
     }
 
-    async fn project(&mut self, wanted: &Arc<Projection>) -> Result<(), Problem> {
+    async fn project(&mut self, wanted: &Arc<Projection>) -> Result<(), ConnectError> {
         let recorded = self.has_record();
-        let State::Up(up) = &mut self.state else { return Ok(()) };
+        let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let Some(delta) = self.written.delta(wanted) else {
             self.written.held = Some(Arc::clone(wanted));
             return Ok(());
@@ -237,9 +240,9 @@ impl Task {
         // A node in service that was not admitted has no drain: a place in its name is from before it lost its disk,
         // or from an admission whose answer never came.
         let release = up.fresh && !self.admitted && wanted.node.state == NodeState::Active;
-        let manner = Manner { expected: &self.written.node, full: up.fresh, release, recorded };
+        let mode = WriteMode { expected: &self.written.node, full: up.fresh, release, recorded };
         let node = &wanted.node.node;
-        let call = scripts::project(&mut up.connection, &self.link.keys, node, &delta, manner);
+        let call = scripts::project(&mut up.connection, &self.link.keys, node, &delta, mode);
         let asked = Instant::now();
         let projected = within(self.link.timeout, call).await?;
         self.link.stats.answered_after(asked.elapsed());
@@ -273,14 +276,14 @@ impl Task {
     }
 
     fn write_all_again(&mut self) {
-        if let State::Up(up) = &mut self.state {
+        if let LinkState::Up(up) = &mut self.state {
             up.fresh = true;
         }
         self.written = Written::default();
     }
 
-    async fn free(&mut self, node: &NodeId) -> Result<(), Problem> {
-        let State::Up(up) = &mut self.state else { return Ok(()) };
+    async fn free(&mut self, node: &NodeId) -> Result<(), ConnectError> {
+        let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let places = self.link.keys.drains_under_way();
         self.link.ask::<()>(&mut up.connection, redis::cmd("HDEL").arg(places).arg(node.as_str())).await?;
         self.release = None;
@@ -288,9 +291,9 @@ impl Task {
     }
 
     /// Log first, then publish: whoever hears of an event finds it in the log.
-    async fn write_events(&mut self) -> Result<(), Problem> {
+    async fn write_events(&mut self) -> Result<(), ConnectError> {
         self.forget_old_events();
-        let State::Up(up) = &mut self.state else { return Ok(()) };
+        let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let keys = &self.link.keys;
         let (log, channel, records) = (keys.event_log(), keys.events(), keys.drain_records());
         let batch = self.events.len().min(EVENTS_AT_ONCE);
@@ -310,15 +313,15 @@ impl Task {
         within(self.link.timeout, written.query_async::<()>(&mut up.connection)).await?;
         match within(self.link.timeout, published.query_async::<()>(&mut up.connection)).await {
             // A user of Redis 7 may use no channel unless told so. The log has the events, and agents tell workers.
-            Err(Problem::Redis(error)) if error.code() == Some("NOPERM") => {
-                if !std::mem::replace(&mut self.is_mute, true) {
+            Err(ConnectError::Redis(error)) if error.code() == Some("NOPERM") => {
+                if !std::mem::replace(&mut self.may_not_publish, true) {
                     let allow = format!("ACL SETUSER NAME &{channel}");
                     tracing::warn!(%error, "Redis does not let this agent publish events; allow it, with `{allow}`");
                 }
             }
             result => {
                 result?;
-                self.is_mute = false;
+                self.may_not_publish = false;
             }
         }
         self.events.drain(..batch);
@@ -328,14 +331,16 @@ impl Task {
 
     async fn admit(&mut self, request: &AdmitRequest) -> Admission {
         // Whatever has been known for a moment decides: an answer to a connection attempt that is due now is one.
-        if matches!(&self.state, State::Down { retry, .. } if *retry <= Instant::now()) {
+        if matches!(&self.state, LinkState::Down { retry, .. } if *retry <= Instant::now()) {
             self.due().await;
         }
         let recorded = self.has_record();
         let result = match &mut self.state {
-            State::Down { why, .. } => return Admission::Unreachable(why.clone()),
-            State::Up(_) if self.emptied.is_some_and(|at| at.elapsed() < DRAINS_KNOWN_AFTER) => Ok(Admitted::Emptied),
-            State::Up(up) => {
+            LinkState::Down { why, .. } => return Admission::Unreachable(why.clone()),
+            LinkState::Up(_) if self.emptied.is_some_and(|at| at.elapsed() < DRAINS_KNOWN_AFTER) => {
+                Ok(Admitted::Emptied)
+            }
+            LinkState::Up(up) => {
                 let not_after = up.redis_ms() + self.link.timeout.as_millis() as u64;
                 let call = scripts::admit(&mut up.connection, &self.link.keys, request, not_after, recorded);
                 within(self.link.timeout, call).await
@@ -359,15 +364,15 @@ impl Task {
                 }
                 Admission::Unreachable("Redis was emptied, and with it which drains are under way".to_owned())
             }
-            Ok(Admitted::Late) => Admission::Unreachable(self.give_up(Problem::Late).await),
+            Ok(Admitted::Late) => Admission::Unreachable(self.give_up(LATE).await),
             Err(problem) => Admission::Unreachable(self.give_up(problem).await),
         }
     }
 
     async fn write_fenced(&mut self, writes: FencedWrites) {
         let answer = match &mut self.state {
-            State::Down { why, .. } => FencedAnswer::Unreachable(why.clone()),
-            State::Up(up) => {
+            LinkState::Down { why, .. } => FencedAnswer::Unreachable(why.clone()),
+            LinkState::Up(up) => {
                 let call = scripts::write_fenced(&mut up.connection, &self.link.keys, &writes);
                 let written = within(self.link.timeout, call).await;
                 up.answered = Instant::now();
@@ -383,8 +388,8 @@ impl Task {
         let _ = self.out.send(RegistryEvent::Fenced { number: writes.number, answer }).await;
     }
 
-    async fn read_seeds(&mut self) -> Result<(), Problem> {
-        let State::Up(up) = &mut self.state else { return Ok(()) };
+    async fn read_seeds(&mut self) -> Result<(), ConnectError> {
+        let LinkState::Up(up) = &mut self.state else { return Ok(()) };
         let nodes = self.link.keys.nodes();
         let records: Vec<(String, String)> =
             self.link.ask(&mut up.connection, redis::cmd("HGETALL").arg(nodes)).await?;
@@ -419,17 +424,17 @@ impl Task {
         }
     }
 
-    async fn settle(&mut self, result: Result<(), Problem>) {
+    async fn settle(&mut self, result: Result<(), ConnectError>) {
         if let Err(problem) = result {
             self.give_up(problem).await;
-        } else if let State::Up(up) = &mut self.state {
+        } else if let LinkState::Up(up) = &mut self.state {
             up.answered = Instant::now();
         }
     }
 
     /// Every failure ends here, and is put in words. The connection is given up, whatever the failure was, since a Redis
     /// that answers but takes no writes (full, read-only, still loading) is no registry either.
-    async fn give_up(&mut self, problem: Problem) -> String {
+    async fn give_up(&mut self, problem: impl ToString) -> String {
         add(&self.link.stats.failures, 1);
         let why = problem.to_string();
         self.link.stats.is_away(&why);
@@ -437,7 +442,7 @@ impl Task {
             tracing::warn!(%why, "the registry is away; the fleet goes on without it");
             self.told.clone_from(&why);
         }
-        self.state = State::Down { retry: Instant::now() + self.backoff.pause(), why: why.clone() };
+        self.state = LinkState::Down { retry: Instant::now() + self.backoff.pause(), why: why.clone() };
         self.say(false).await;
         why
     }

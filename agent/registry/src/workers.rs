@@ -8,7 +8,7 @@ use mtxfleet_wire::WorkerRecord;
 use redis::aio::MultiplexedConnection;
 use tokio::sync::Mutex;
 
-use super::{Link, Problem, RegistrySettings};
+use super::{ConnectError, Link, RegistrySettings};
 
 /// A registry's time limit can be longer than anybody looks at a page that waits.
 const READ_WITHIN: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ impl RecordsInRedis {
     }
 
     /// A connection that failed once is not used again.
-    async fn ask(&self, kept: &mut Option<MultiplexedConnection>) -> Result<(Vec<WorkerRecord>, usize), Problem> {
+    async fn ask(&self, kept: &mut Option<MultiplexedConnection>) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
         let mut connection = match kept.take() {
             Some(connection) => connection,
             None => self.link.connect().await?,
@@ -61,7 +61,7 @@ impl RecordsInRedis {
     }
 }
 
-async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Vec<WorkerRecord>, usize), Problem> {
+async fn scan(link: &Link, connection: &mut MultiplexedConnection) -> Result<(Vec<WorkerRecord>, usize), ConnectError> {
     let key = link.keys.workers();
     let all: usize = link.ask(connection, redis::cmd("HLEN").arg(&key)).await?;
     let (mut records, mut fields_seen) = (Vec::<WorkerRecord>::new(), 0);
