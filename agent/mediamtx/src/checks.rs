@@ -6,8 +6,9 @@ use mtxfleet_ai_client::{Tls, Trust};
 use mtxfleet_node::effect::{CheckList, PeerToCheck};
 use mtxfleet_node::event::Checked;
 use mtxfleet_wire::NodeId;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+use crate::rtsp::Connection;
 
 /// For one answer; a server that needs longer serves nobody.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -52,14 +53,10 @@ pub async fn speaks_tls(address: &str) -> bool {
 
 async fn plain_rtsp_answers(address: &str) -> bool {
     let ask = async {
-        let mut stream = TcpStream::connect(address).await?;
-        let request = format!("OPTIONS rtsp://{address}/ RTSP/1.0\r\nCSeq: 1\r\nUser-Agent: mtxfleet\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut begins = [0; 9];
-        stream.read_exact(&mut begins).await?;
-        std::io::Result::Ok(begins == *b"RTSP/1.0 ")
+        let mut server = Connection::new(TcpStream::connect(address).await?);
+        server.ask("OPTIONS", &format!("rtsp://{address}/"), "").await
     };
-    matches!(tokio::time::timeout(ANSWER_WITHIN, ask).await, Ok(Ok(true)))
+    matches!(tokio::time::timeout(ANSWER_WITHIN, ask).await, Ok(Ok(_)))
 }
 
 async fn agent_answers(client: &reqwest::Client, http: &str) -> bool {
@@ -87,6 +84,7 @@ pub async fn restart_server(command: Vec<String>) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;

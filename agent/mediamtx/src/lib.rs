@@ -21,7 +21,7 @@ mod paths_by_file;
 mod pulls;
 pub mod recorded;
 mod removed_paths;
-mod rtsp;
+pub mod rtsp;
 pub mod settings;
 mod warm_reader;
 mod warmer;

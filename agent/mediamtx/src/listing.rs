@@ -142,7 +142,7 @@ fn takes(paths: &[Configured]) -> Option<Takes> {
     Some(Takes { publishers: sources.iter().any(|(_, source)| *source == "publisher"), asks })
 }
 
-/// Of a source such as `rtsp://user:<redacted>@127.0.0.1:8700/$G1`, which is no URL yet.
+/// Of a source such as `rtsp://user:password@127.0.0.1:8700/$G1`, which is no URL yet.
 fn port(source: &str) -> Option<u16> {
     let (_, rest) = source.split_once("://")?;
     let host = rest.split('/').next()?.rsplit('@').next()?;

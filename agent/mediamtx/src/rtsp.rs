@@ -7,21 +7,26 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 /// Bytes of one answer, with the description of the stream.
 const LONGEST: usize = 64 * 1024;
 
-pub(crate) struct Connection<S> {
+/// The `a=control` that names no track (RFC 2326 appendix C.1.1).
+pub(crate) const WHOLE_STREAM: &str = "*";
+
+#[derive(Debug)]
+pub struct Connection<S> {
     pub stream: S,
     /// Of the last request.
     number: u32,
     buffer: Vec<u8>,
 }
 
-pub(crate) struct Answer {
+#[derive(Debug)]
+pub struct Answer {
     pub status: u16,
     headers: Vec<(String, String)>,
     pub body: Vec<u8>,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub enum Unanswered {
     #[error("the connection broke")]
     Broken(#[from] io::Error),
     #[error("what came is no answer of RTSP")]
@@ -29,7 +34,7 @@ pub(crate) enum Unanswered {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub(crate) const fn new(stream: S) -> Self {
+    pub const fn new(stream: S) -> Self {
         Self { stream, number: 0, buffer: Vec::new() }
     }
 
@@ -41,7 +46,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.stream.write_all(request.as_bytes()).await
     }
 
-    pub(crate) async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, Unanswered> {
+    /// Waits for the answer without a limit of its own.
+    ///
+    /// # Errors
+    /// [`Unanswered`]; the connection is of no use then.
+    pub async fn ask(&mut self, method: &str, url: &str, headers: &str) -> Result<Answer, Unanswered> {
         self.send(method, url, headers).await?;
         loop {
             if let Some((answer, length)) = Answer::parse(&self.buffer)? {
@@ -93,7 +102,7 @@ impl Answer {
 /// Of the track with this `a=control` (RFC 2326 appendix C.1.1), in the stream at `base`.
 pub(crate) fn track_url(base: &str, control: &str) -> String {
     match control {
-        "" | "*" => base.to_owned(),
+        "" | WHOLE_STREAM => base.to_owned(),
         _ if control.starts_with("rtsp://") || control.starts_with("rtsps://") => control.to_owned(),
         _ => format!("{}/{control}", base.trim_end_matches('/')),
     }

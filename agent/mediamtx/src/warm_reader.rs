@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::WarmerSettings;
-use super::rtsp::{Answer, Connection, track_url};
+use super::rtsp::{Answer, Connection, WHOLE_STREAM, track_url};
 
 /// MediaMTX holds a reader of an on-demand path for 10 s (`sourceOnDemandStartTimeout`); the rest is for us.
 const OPENING: Duration = Duration::from_secs(12);
@@ -69,7 +69,7 @@ impl WarmReader {
             session: String::new(),
             authorization: login.unwrap_or_default(),
         };
-        let description = reader.ask("DESCRIBE", "*", "Accept: application/sdp\r\n").await?;
+        let description = reader.ask("DESCRIBE", WHOLE_STREAM, "Accept: application/sdp\r\n").await?;
         if let Some(base) = description.header("Content-Base") {
             reader.aggregate = sendable(base)?.to_owned();
         }
@@ -80,7 +80,7 @@ impl WarmReader {
             }
         }
         ensure!(!reader.session.is_empty(), "SETUP was answered without a session");
-        reader.ask("PLAY", "*", "Range: npt=0-\r\n").await?;
+        reader.ask("PLAY", WHOLE_STREAM, "Range: npt=0-\r\n").await?;
         Ok(reader)
     }
 
@@ -120,7 +120,7 @@ impl WarmReader {
         self.rtsp.send(method, &self.aggregate, &format!("{}{}", self.session, self.authorization)).await
     }
 
-    /// Of the track with this `control`; `*` is the whole stream.
+    /// Of the track with this `control`, or of the [`WHOLE_STREAM`].
     async fn ask(&mut self, method: &str, control: &str, more: &str) -> anyhow::Result<Answer> {
         let (url, headers) =
             (track_url(&self.aggregate, control), format!("{}{}{more}", self.session, self.authorization));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use rtsp_types::{Message, Method, ParseError, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -110,11 +111,11 @@ impl Connection {
     /// Cancel-safe: what has been read is in the buffer.
     async fn read_more(&mut self) -> Result<(), End> {
         let limit = self.shared.settings.limits.request;
-        let room = limit.saturating_sub(self.buffer.len());
-        if room == 0 {
+        let free = limit.saturating_sub(self.buffer.len());
+        if free == 0 {
             return Err(End::Oversize);
         }
-        match (&mut self.stream).take(room as u64).read_buf(&mut self.buffer).await? {
+        match (&mut self.stream).take(free as u64).read_buf(&mut self.buffer).await? {
             0 => Err(End::Closed),
             _ => Ok(()),
         }
@@ -247,26 +248,9 @@ fn parse(buffer: &[u8]) -> Result<Option<Request>, End> {
     };
     let Message::Request(request) = message else { return Err(End::Garbage) };
     let cseq = request.header(&headers::CSEQ).and_then(|value| value.as_str().trim().parse().ok());
-    let path = request.request_uri().and_then(|url| decode(url.path())).map(|path| path.trim_matches('/').to_owned());
+    let path = request.request_uri().and_then(|url| percent_decode_str(url.path()).decode_utf8().ok());
+    let path = path.map(|path| path.trim_matches('/').to_owned());
     Ok(Some(Request { method: request.method().clone(), cseq, path, length }))
-}
-
-/// Percent-decoding (RFC 3986 section 2.1); `None` when it is wrong or yields no UTF-8.
-fn decode(path: &str) -> Option<String> {
-    let mut decoded = Vec::with_capacity(path.len());
-    let mut bytes = path.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let digits = [bytes.next()?, bytes.next()?];
-                let digits =
-                    std::str::from_utf8(&digits).ok().filter(|text| text.bytes().all(|b| b.is_ascii_hexdigit()))?;
-                u8::from_str_radix(digits, 16).ok()?
-            }
-            plain => plain,
-        });
-    }
-    String::from_utf8(decoded).ok()
 }
 
 #[cfg(test)]

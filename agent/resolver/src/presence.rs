@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use mtxfleet_ai_client::{Tls, Trust};
 use mtxfleet_mediamtx::checks::speaks_tls;
+use mtxfleet_mediamtx::rtsp::{Connection, Unanswered};
 use mtxfleet_node::effect::StreamOwner;
 use mtxfleet_settings::Credentials;
 use mtxfleet_wire::{NodeId, StreamName};
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -18,9 +19,6 @@ use super::vouched::Vouched;
 
 /// Servers say at once that they do not have a stream.
 const ANSWER: Duration = Duration::from_secs(1);
-
-/// Bytes of an answer's head, at most.
-const HEAD: u64 = 8 * 1024;
 
 /// What a server's death looks like to who is connected. A certificate that is not trusted is another error.
 const HUNG_UP: [io::ErrorKind; 3] =
@@ -40,23 +38,28 @@ pub(super) enum Presence {
     HasThroughTls,
 }
 
+/// The request by which an owner is asked.
+struct Describe {
+    url: String,
+    headers: String,
+}
+
 pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId, login: &Credentials) -> Presence {
-    let rtsp = &owner.rtsp;
-    let question = format!(
-        "DESCRIBE rtsp://{rtsp}/{stream}?pull={node} RTSP/1.0\r\nCSeq: 2\r\nAccept: application/sdp\r\nAuthorization: {}\r\n\r\n",
-        login.basic()
-    );
+    let describe = Describe {
+        url: format!("rtsp://{}/{stream}?pull={node}", owner.rtsp),
+        headers: format!("Accept: application/sdp\r\nAuthorization: {}\r\n", login.basic()),
+    };
     let vouched = Vouched::of(owner);
-    let rtsp = vouched.as_ref().map_or(rtsp, |vouched| &vouched.address);
+    let rtsp = vouched.as_ref().map_or(&owner.rtsp, |vouched| &vouched.address);
     // MediaMTX would not get through either: until its death is known, a dead owner is one that has lost the stream.
     let Ok(Ok(server)) = timeout(ANSWER, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
     if let Some(vouched) = &vouched {
-        return ask_through_tls(server, rtsp, &question, vouched.tls().ok().as_ref()).await;
+        return ask_through_tls(server, rtsp, &describe, vouched.tls().ok().as_ref()).await;
     }
     if owner.tls {
-        return ask_through_tls(server, rtsp, &question, TRUSTED.as_ref()).await;
+        return ask_through_tls(server, rtsp, &describe, TRUSTED.as_ref()).await;
     }
-    match timeout(ANSWER, says_not_found(server, rtsp, &question)).await {
+    match timeout(ANSWER, says_not_found(server, rtsp, &describe)).await {
         Ok(Ok(true)) => Presence::Lacks,
         // An agent of an older release does not say so of its server.
         Ok(Err(_)) if speaks_tls(rtsp).await => Presence::HasThroughTls,
@@ -66,36 +69,28 @@ pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId,
     }
 }
 
-async fn ask_through_tls(server: TcpStream, rtsp: &str, question: &str, trusted: Option<&Tls>) -> Presence {
+async fn ask_through_tls(server: TcpStream, rtsp: &str, describe: &Describe, trusted: Option<&Tls>) -> Presence {
     let host = rtsp.rsplit_once(':').map_or(rtsp, |(host, _)| host);
     let Some(tls) = trusted.and_then(|tls| tls.for_host(host).ok()) else { return Presence::HasThroughTls };
-    let asked = async { says_not_found(tls.wrap(server).await?, rtsp, question).await };
+    let asked = async { says_not_found(tls.wrap(server).await?, rtsp, describe).await };
     match timeout(ANSWER, asked).await {
         Ok(Ok(true)) => Presence::Lacks,
-        Ok(Err(error)) if HUNG_UP.contains(&error.kind()) => Presence::Lacks,
+        Ok(Err(Unanswered::Broken(error))) if HUNG_UP.contains(&error.kind()) => Presence::Lacks,
         _ => Presence::HasThroughTls,
     }
 }
 
-async fn says_not_found(server: impl AsyncRead + AsyncWrite + Unpin, rtsp: &str, question: &str) -> io::Result<bool> {
-    let mut server = BufReader::new(server);
+async fn says_not_found(
+    server: impl AsyncRead + AsyncWrite + Unpin,
+    rtsp: &str,
+    describe: &Describe,
+) -> Result<bool, Unanswered> {
+    let mut server = Connection::new(server);
     // Whoever wants TLS hangs up here, before a password goes out in clear.
-    exchange(&mut server, &format!("OPTIONS rtsp://{rtsp}/ RTSP/1.0\r\nCSeq: 1\r\n\r\n")).await?;
-    let answer = exchange(&mut server, question).await?;
+    server.ask("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
+    let answer = server.ask("DESCRIBE", &describe.url, &describe.headers).await?;
     // The second where a hand-written file has no `all_others`: nothing is configured while the camera is asked in MediaMTX's place.
-    Ok(["RTSP/1.0 404", "RTSP/1.0 400"].iter().any(|missing| answer.starts_with(missing)))
-}
-
-/// The head of the answer.
-async fn exchange(server: &mut BufReader<impl AsyncRead + AsyncWrite + Unpin>, question: &str) -> io::Result<String> {
-    server.write_all(question.as_bytes()).await?;
-    let (mut answer, mut server) = (String::new(), server.take(HEAD));
-    while !answer.ends_with("\r\n\r\n") {
-        if server.read_line(&mut answer).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(answer)
+    Ok(matches!(answer.status, 404 | 400))
 }
 
 #[cfg(test)]
@@ -109,9 +104,9 @@ mod tests {
         let what = "an owner with a file that names its paths";
         let Some(server) = RealServer::start(what, "paths:\n  own:\n").await else { return };
         let rtsp = server.rtsp.to_string();
-        let question = format!("DESCRIBE rtsp://{rtsp}/cam1 RTSP/1.0\r\nCSeq: 2\r\nAccept: application/sdp\r\n\r\n");
+        let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
         let lacks = async || match TcpStream::connect(&rtsp).await {
-            Ok(server) => says_not_found(server, &rtsp, &question).await.is_ok_and(|lacks| lacks),
+            Ok(server) => says_not_found(server, &rtsp, &describe).await.is_ok_and(|lacks| lacks),
             Err(_) => false,
         };
         wait_for("an answer", lacks).await;
@@ -121,11 +116,11 @@ mod tests {
     async fn an_owner_that_speaks_tls_only_says_that_it_lacks_a_stream_to_who_trusts_it() {
         let Some((_server, at)) = RealServer::with_tls("an owner that is asked through TLS").await else { return };
         let rtsp = at.to_string();
-        let question = format!("DESCRIBE rtsp://{rtsp}/cam1 RTSP/1.0\r\nCSeq: 2\r\nAccept: application/sdp\r\n\r\n");
+        let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
         let trusting = Tls::of_this_machine().expect("with any certificate");
         let ask = async |trust: &Tls| {
             let server = TcpStream::connect(&rtsp).await.expect("it listens");
-            ask_through_tls(server, &rtsp, &question, Some(trust)).await
+            ask_through_tls(server, &rtsp, &describe, Some(trust)).await
         };
         let lacks = async || ask(&trusting).await == Presence::Lacks;
         // On a busy machine an answer may come too late to count.
