@@ -64,7 +64,7 @@ pub(crate) struct Inner {
     pub(crate) is_steady: AtomicBool,
     /// Machines of distribution nodes that were ended as dead: nobody lives on them who would answer their hooks. An ingestion node's
     /// has the time of its hook: recordings may lie there only, and an agent that is started after all saves them.
-    pub(crate) forsaken: Mutex<BTreeSet<String>>,
+    pub(crate) ended_as_dead: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -97,7 +97,7 @@ impl Aws {
             at_launch: OnceCell::new(),
             at_end: OnceCell::new(),
             is_steady: AtomicBool::new(false),
-            forsaken: Mutex::default(),
+            ended_as_dead: Mutex::default(),
         }))
     }
 

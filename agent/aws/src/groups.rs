@@ -40,7 +40,7 @@ impl Aws {
             CloudCall::SetDesired { desired } => self.set_desired(role, *desired).await,
             CloudCall::End { instance, decrement } => {
                 if role == Role::Distribution && *instance != self.settings().machine.instance {
-                    self.forsaken().insert(instance.to_string());
+                    self.ended_as_dead().insert(instance.to_string());
                 }
                 self.end(instance, *decrement).await
             }
@@ -70,7 +70,7 @@ impl Aws {
             });
         }
         if role == Role::Distribution {
-            self.let_go(&group);
+            self.answer_for_dead(&group);
         }
         let number = |what: &str, number: Option<i32>| {
             let number = number.and_then(|number| u32::try_from(number).ok());

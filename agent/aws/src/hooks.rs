@@ -87,27 +87,27 @@ impl Aws {
         Ok(HookAnswer::NotYet)
     }
 
-    pub(crate) fn forsaken(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.forsaken.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn ended_as_dead(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.ended_as_dead.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whoever is heard of again answers for itself. `replaced`: dead ones that other orchestrators had ended.
     pub fn heard(&self, live: &BTreeSet<InstanceId>, replaced: &BTreeSet<InstanceId>) {
-        let mut forsaken = self.forsaken();
-        forsaken.extend(replaced.iter().map(ToString::to_string));
-        forsaken.retain(|id| live.iter().all(|instance| instance.as_str() != id));
+        let mut ended_as_dead = self.ended_as_dead();
+        ended_as_dead.extend(replaced.iter().map(ToString::to_string));
+        ended_as_dead.retain(|id| live.iter().all(|instance| instance.as_str() != id));
     }
 
     /// Lets machines of the distribution group end that wait for a dead agent, as `listed`; what fails is tried with the next listing.
-    pub(crate) fn let_go(&self, listed: &AutoScalingGroup) {
+    pub(crate) fn answer_for_dead(&self, listed: &AutoScalingGroup) {
         let Some(group) = listed.auto_scaling_group_name() else { return };
         let state = |id: &str| {
             let found = listed.instances().iter().find(|instance| instance.instance_id() == Some(id));
             found.and_then(|instance| instance.lifecycle_state()).map(|state| state.as_str())
         };
-        let mut forsaken = self.forsaken();
-        forsaken.retain(|id| state(id).is_some());
-        for instance in forsaken.iter().filter(|id| state(id) == Some("Terminating:Wait")) {
+        let mut ended_as_dead = self.ended_as_dead();
+        ended_as_dead.retain(|id| state(id).is_some());
+        for instance in ended_as_dead.iter().filter(|id| state(id) == Some("Terminating:Wait")) {
             let (aws, group, instance) = (self.clone(), group.to_owned(), instance.clone());
             tokio::spawn(async move {
                 let answered = async {

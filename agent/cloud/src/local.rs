@@ -17,7 +17,7 @@ pub(super) struct Local {
 }
 
 #[derive(Debug, Deserialize)]
-struct Refusal {
+struct ErrorBody {
     error: String,
 }
 
@@ -55,7 +55,7 @@ impl Driver for Local {
                 _ => Ok(CloudAnswer::Done),
             };
         }
-        let why = serde_json::from_str::<Refusal>(&body).map_or_else(|_| status.to_string(), |refusal| refusal.error);
+        let why = serde_json::from_str::<ErrorBody>(&body).map_or_else(|_| status.to_string(), |refusal| refusal.error);
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS => CloudError::Throttled(why),
             StatusCode::CONFLICT => CloudError::Refused(why),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mtxfleet_wire::InstanceId;
 use serde::{Deserialize, Serialize};
 
-use super::Refusal;
+use super::CallError;
 
 /// Set as a whole by `PUT /v1/faults`; what is not given is off.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,14 +33,14 @@ pub struct Faults {
 
 impl Faults {
     /// One call: fails while there are failures left.
-    pub(super) fn strike(&mut self) -> Result<(), Refusal> {
+    pub(super) fn strike(&mut self) -> Result<(), CallError> {
         if self.fail > 0 {
             self.fail -= 1;
-            return Err(Refusal::Failed);
+            return Err(CallError::Failed);
         }
         if self.throttle > 0 {
             self.throttle -= 1;
-            return Err(Refusal::Throttled);
+            return Err(CallError::Throttled);
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mtxfleet_leader::cloud::{Group as Listing, Instance, InstanceState};
 use mtxfleet_wire::{InstanceId, Mono, NodeId};
 
-use super::{Faults, GroupSettings, Refusal};
+use super::{CallError, Faults, GroupSettings};
 
 /// After a launch that failed the next one waits, the longer the more failed in a row.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -145,24 +145,24 @@ impl Group {
     }
 
     /// Fewer than there are ends nobody: all are protected from scale-in.
-    pub(super) fn set_desired(&mut self, desired: u32) -> Result<(), Refusal> {
+    pub(super) fn set_desired(&mut self, desired: u32) -> Result<(), CallError> {
         let GroupSettings { min, max, .. } = *self.settings;
         if !(min..=max).contains(&desired) {
-            return Err(Refusal::Refused(format!("{desired} is not from {min} to {max}, the range of this group")));
+            return Err(CallError::Refused(format!("{desired} is not from {min} to {max}, the range of this group")));
         }
         self.desired = desired;
         Ok(())
     }
 
     /// Ends an instance. True: it has processes that are to be stopped now.
-    pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, Refusal> {
+    pub(super) fn end(&mut self, instance: &InstanceId, decrement: bool) -> Result<bool, CallError> {
         // On its way out, gone, or never there: what was wanted holds.
         let machine = self.machines.get_mut(instance).filter(|machine| machine.stage != Stage::Ending);
         let Some(machine) = machine else { return Ok(false) };
         if decrement {
             if self.desired <= self.settings.min {
                 let why = format!("{} are desired, and {} is the least of this group", self.desired, self.settings.min);
-                return Err(Refusal::Refused(why));
+                return Err(CallError::Refused(why));
             }
             self.desired -= 1;
         }
@@ -245,7 +245,7 @@ mod tests {
         group.set_desired(4).expect("the same again");
         settle(&mut group, 30, &Faults::default());
         assert_eq!(states(&group).len(), 4);
-        assert!(matches!(group.set_desired(5), Err(Refusal::Refused(_))));
+        assert!(matches!(group.set_desired(5), Err(CallError::Refused(_))));
     }
 
     #[test]
@@ -274,7 +274,7 @@ mod tests {
         assert!(group.end(&third, true).is_ok());
         group.gone(at(61), &third, None);
         let last = group.listing(at(62)).instances[0].id.clone();
-        assert!(matches!(group.end(&last, true), Err(Refusal::Refused(why)) if why.contains("the least")));
+        assert!(matches!(group.end(&last, true), Err(CallError::Refused(why)) if why.contains("the least")));
     }
 
     #[test]

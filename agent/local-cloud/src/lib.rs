@@ -43,7 +43,7 @@ const STOP_SLACK: Duration = Duration::from_secs(2);
 
 /// Why a call was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum CallError {
     Unknown(String),
     Refused(String),
     Throttled,
@@ -57,7 +57,7 @@ pub enum Refusal {
 struct Request {
     role: Role,
     call: CloudCall,
-    answer: oneshot::Sender<Result<Option<Listing>, Refusal>>,
+    answer: oneshot::Sender<Result<Option<Listing>, CallError>>,
 }
 
 /// Runs until `stop` resolves; then ends every instance and waits for them.
@@ -148,21 +148,22 @@ impl Cloud {
         }
     }
 
-    fn call(&mut self, role: Role, call: CloudCall) -> Result<Option<Listing>, Refusal> {
+    fn call(&mut self, role: Role, call: CloudCall) -> Result<Option<Listing>, CallError> {
         let (now, faults) = (self.clock.mono(), self.faults.borrow());
         let known: Vec<&str> = self.groups.keys().map(|role| role.as_str()).collect();
-        let unknown = Refusal::Unknown(format!("there is no group for {role}; there is one for {}", known.join(", ")));
+        let unknown =
+            CallError::Unknown(format!("there is no group for {role}; there is one for {}", known.join(", ")));
         let group = self.groups.get_mut(&role).ok_or(unknown)?;
         match call {
             CloudCall::Describe => return Ok(Some(group.listing(now))),
-            CloudCall::SetDesired { .. } if faults.fail_desired => return Err(Refusal::Failed),
+            CloudCall::SetDesired { .. } if faults.fail_desired => return Err(CallError::Failed),
             CloudCall::SetDesired { desired } => {
                 tracing::info!(%role, desired, "told how many");
                 group.set_desired(desired)?;
             }
             CloudCall::End { instance, decrement } => {
                 if let Some(why) = faults.keeps(&instance) {
-                    return Err(Refusal::Refused(why.clone()));
+                    return Err(CallError::Refused(why.clone()));
                 }
                 if group.end(&instance, decrement)?
                     && let Some(stop) = self.stops.get(&instance)

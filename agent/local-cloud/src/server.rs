@@ -15,10 +15,10 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{Faults, Refusal, Request};
+use super::{CallError, Faults, Request};
 
 #[derive(Debug, Clone)]
-struct Cloud {
+struct Api {
     requests: mpsc::Sender<Request>,
     faults: watch::Sender<Faults>,
 }
@@ -38,13 +38,13 @@ pub(super) async fn start(
         .route("/v1/groups/{role}/desired", put(set_desired))
         .route("/v1/groups/{role}/end", post(end))
         .route("/v1/faults", get(show_faults).put(set_faults))
-        .with_state(Cloud { requests, faults });
+        .with_state(Api { requests, faults });
     tokio::spawn(async move { axum::serve(listener, routes).await });
     Ok(address)
 }
 
-async fn describe(cloud: State<Cloud>, Path(role): Path<Role>) -> Response {
-    cloud.answer(role, CloudCall::Describe).await
+async fn describe(api: State<Api>, Path(role): Path<Role>) -> Response {
+    api.answer(role, CloudCall::Describe).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -53,8 +53,8 @@ struct Desired {
     desired: u32,
 }
 
-async fn set_desired(cloud: State<Cloud>, Path(role): Path<Role>, Json(body): Json<Desired>) -> Response {
-    cloud.answer(role, CloudCall::SetDesired { desired: body.desired }).await
+async fn set_desired(api: State<Api>, Path(role): Path<Role>, Json(body): Json<Desired>) -> Response {
+    api.answer(role, CloudCall::SetDesired { desired: body.desired }).await
 }
 
 #[derive(Debug, Deserialize)]
@@ -64,29 +64,29 @@ struct End {
     decrement: bool,
 }
 
-async fn end(cloud: State<Cloud>, Path(role): Path<Role>, Json(body): Json<End>) -> Response {
-    cloud.answer(role, CloudCall::End { instance: body.instance, decrement: body.decrement }).await
+async fn end(api: State<Api>, Path(role): Path<Role>, Json(body): Json<End>) -> Response {
+    api.answer(role, CloudCall::End { instance: body.instance, decrement: body.decrement }).await
 }
 
-async fn show_faults(cloud: State<Cloud>) -> Json<Faults> {
-    Json(cloud.faults.borrow().clone())
+async fn show_faults(api: State<Api>) -> Json<Faults> {
+    Json(api.faults.borrow().clone())
 }
 
-async fn set_faults(cloud: State<Cloud>, Json(faults): Json<Faults>) -> Json<Faults> {
+async fn set_faults(api: State<Api>, Json(faults): Json<Faults>) -> Json<Faults> {
     tracing::warn!(?faults, "misbehaving as told");
-    cloud.faults.send_replace(faults.clone());
+    api.faults.send_replace(faults.clone());
     Json(faults)
 }
 
-impl Cloud {
-    async fn call(&self, role: Role, call: CloudCall) -> Result<Option<Group>, Refusal> {
+impl Api {
+    async fn call(&self, role: Role, call: CloudCall) -> Result<Option<Group>, CallError> {
         let mut struck = Ok(());
         self.faults.send_modify(|faults| struck = faults.strike());
         struck?;
         let (answer, answered) = oneshot::channel();
         // Where nobody takes it, nobody answers.
         _ = self.requests.send(Request { role, call, answer }).await;
-        answered.await.unwrap_or(Err(Refusal::Ending))
+        answered.await.unwrap_or(Err(CallError::Ending))
     }
 
     async fn answer(&self, role: Role, call: CloudCall) -> Response {
@@ -102,11 +102,11 @@ impl Cloud {
                 }
                 Json(Listing { complete: !faults.half_list, group }).into_response()
             }
-            Err(Refusal::Unknown(why)) => error(StatusCode::NOT_FOUND, &why),
-            Err(Refusal::Refused(why)) => error(StatusCode::CONFLICT, &why),
-            Err(Refusal::Throttled) => error(StatusCode::TOO_MANY_REQUESTS, "too many calls, as told"),
-            Err(Refusal::Failed) => error(StatusCode::INTERNAL_SERVER_ERROR, "failed, as told"),
-            Err(Refusal::Ending) => error(StatusCode::SERVICE_UNAVAILABLE, "the local cloud is ending"),
+            Err(CallError::Unknown(why)) => error(StatusCode::NOT_FOUND, &why),
+            Err(CallError::Refused(why)) => error(StatusCode::CONFLICT, &why),
+            Err(CallError::Throttled) => error(StatusCode::TOO_MANY_REQUESTS, "too many calls, as told"),
+            Err(CallError::Failed) => error(StatusCode::INTERNAL_SERVER_ERROR, "failed, as told"),
+            Err(CallError::Ending) => error(StatusCode::SERVICE_UNAVAILABLE, "the local cloud is ending"),
         }
     }
 }

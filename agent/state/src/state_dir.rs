@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::state_file::{StateError, write};
 
-/// All that an agent keeps there.
+/// All that an agent keeps there of its own node. `settings.json` is the fleet's, says so itself, and stays.
 const FILES: [&str; 7] = [
     "drain.json",
     "terms.json",

@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 /// With less than so many times [`Tidying::min_free`] the oldest files go in any case: a storage that is away must not take live video
 /// with it.
-const ROOM: u64 = 2;
+const TIMES_MIN_FREE: u64 = 2;
 
 #[derive(Debug)]
 pub(super) struct Tidying {
@@ -43,7 +43,7 @@ impl Tidying {
         // A network file system whose server is gone does not answer, and the agent has one thread.
         let folder = self.folder.clone();
         let free = tokio::task::spawn_blocking(move || free_space(&folder)).await.unwrap_or_default();
-        let mut short = self.min_free.saturating_mul(ROOM).saturating_sub(free.unwrap_or(u64::MAX));
+        let mut short = self.min_free.saturating_mul(TIMES_MIN_FREE).saturating_sub(free.unwrap_or(u64::MAX));
         let is_due = |written: UnixMillis, is_saved: bool, short: u64| {
             let age = now.since(written);
             is_saved && age >= keep || short > 0 && age >= ENDED_AFTER

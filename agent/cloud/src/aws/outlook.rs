@@ -163,10 +163,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn that_there_is_no_metadata_service_is_said_once_and_another_trouble_after_it() {
+    fn that_there_is_no_metadata_service_is_said_once_and_another_error_after_it() {
         let mut complaint = Complaint::default();
         let away = |why: &str| MetadataError::Away(why.to_owned());
-        let troubles = [away("refused"), away("timed out"), MetadataError::Off, MetadataError::Off, away("refused")];
-        assert_eq!(troubles.map(|error| complaint.is_news(&error)), [true, false, true, false, true]);
+        let errors = [away("refused"), away("timed out"), MetadataError::Off, MetadataError::Off, away("refused")];
+        assert_eq!(errors.map(|error| complaint.is_news(&error)), [true, false, true, false, true]);
     }
 }
