@@ -99,7 +99,9 @@ impl OwnDrain {
         match request.ticket {
             Some(ticket) => out.push(Effect::Answer { ticket, answer: Err(refusal) }),
             None => {
-                self.by_plan.refused(now, &refusal);
+                if request.order.plan.is_some() {
+                    self.by_plan.refused(now, &refusal);
+                }
                 self.refused = Some(refusal);
             }
         }

@@ -145,7 +145,10 @@ fn a_notice_far_ahead_waits_until_enough_others_serve() {
     world.look(&[]);
     world.apply(Event::Registry { reachable: true });
     world.apply(farewell(None, false));
-    world.after(5_000).apply(Event::Tick);
+    // As long as a machine takes to start.
+    for _ in 0..18 {
+        world.after(5_000).apply(Event::Tick);
+    }
     assert_eq!(world.node.drain.state, NodeState::Active, "nobody else serves");
     world.apply(Event::Peers(vec![peer("b", Role::Distribution), peer("c", Role::Distribution)]));
     let effects = world.after(5_000).apply(Event::Tick);
