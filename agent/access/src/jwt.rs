@@ -72,7 +72,8 @@ impl Tokens {
             (false, false) => READ_FOR_NEW,
         };
         if known.read.is_none_or(|read| read.elapsed() >= after) {
-            known.read = Some(Instant::now());
+            // It has failed until it is done: who asks may leave meanwhile.
+            (known.read, known.failed) = (Some(Instant::now()), true);
             // Whoever has a token waits for this: briefly, where there are keys to go on with.
             let within = if known.keys.is_empty() { ANSWER_WITHIN } else { ANSWER_WITHIN / 4 };
             let set = tokio::time::timeout(within, self.read()).await;

@@ -160,10 +160,22 @@ async fn tokens_are_good_by_a_set_that_is_read_again_for_a_new_key() {
     assert!(!allows("read", "cam2", 1).await && !allows("publish", "cam1", 1).await);
     *published.lock().await = set(2);
     assert!(!allows("read", "cam1", 2).await, "whoever makes tokens up does not make it ask each time");
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(11)).await;
-    tokio::time::resume();
+    let pass = async |seconds| {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+    };
+    pass(11).await;
     assert!(allows("read", "cam1", 2).await && !allows("read", "cam1", 1).await);
+
+    // A key is taken away, and the client for whom the set is read again leaves before the answer.
+    let mut answer = published.lock().await;
+    *answer = set(3);
+    pass(301).await;
+    assert!(tokio::time::timeout(Duration::from_millis(10), allows("read", "cam1", 2)).await.is_err());
+    drop(answer);
+    pass(11).await;
+    assert!(!allows("read", "cam1", 2).await);
 }
 
 #[tokio::test]
