@@ -84,7 +84,8 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
                     return splice(client, node, &[&read]).await;
                 };
                 let handshake = Handshake { client: address, announce, setups: accepted.setups, record: request };
-                return Held::new(publishing, client, read, handshake, node).run().await;
+                Held::new(publishing, client, read, handshake, node).run().await;
+                return Ok(());
             }
         }
         message = loop {

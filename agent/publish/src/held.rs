@@ -3,7 +3,6 @@
 mod succession;
 
 use std::future::poll_fn;
-use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -120,13 +119,13 @@ impl Held {
         }
     }
 
-    pub(crate) async fn run(mut self) -> io::Result<()> {
+    pub(crate) async fn run(mut self) {
         self.call_successor(0);
         let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
         // All cameras at the same moments, so that the process is woken once for them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        self.take()?;
+        self.take();
         let mut heard = self.now;
         let why = loop {
             let Self { camera, read, answers, legs, ring, tasks, now, gone, .. } = &mut self;
@@ -141,7 +140,7 @@ impl Held {
             match event {
                 Event::Read => {
                     heard = self.now;
-                    self.take()?;
+                    self.take();
                     if self.gone.is_none() {
                         continue;
                     }
@@ -151,7 +150,7 @@ impl Held {
                 Event::Opened(id, node, opened) => self.opened(id, node, opened),
                 Event::Closed(id, found) => self.plan.closed(id, found, self.now),
                 Event::Called(call, tries) => match self.give(call).await {
-                    Ok(()) => return Ok(()),
+                    Ok(()) => return,
                     Err(error) => {
                         tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
                         self.call_successor(tries + 1);
@@ -172,27 +171,30 @@ impl Held {
         tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "a camera publishes no more");
         // The answer to its last word.
         _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
-        Ok(())
     }
 
     /// Takes what has come from the camera.
-    fn take(&mut self) -> io::Result<()> {
+    fn take(&mut self) {
         let mut is_over = false;
         loop {
             self.keep_packets(self.now);
-            match self.read.first() {
+            let length = match self.read.first() {
                 None | Some(b'$') => break,
-                // Some clients send empty lines between messages.
-                Some(b'\r' | b'\n') => self.read.advance(1),
-                Some(_) => {
-                    let Some((message, length)) = parse(&self.read)? else { break };
-                    self.read.advance(length);
-                    if let Message::Request(request) = message {
-                        is_over |= *request.method() == Method::Teardown;
-                        self.answer(&request);
+                // Stray bytes are passed over, as MediaMTX does.
+                Some(byte) if !byte.is_ascii_uppercase() => 1,
+                Some(_) => match parse(&self.read) {
+                    Ok(None) => break,
+                    Ok(Some((message, length))) => {
+                        if let Message::Request(request) = message {
+                            is_over |= *request.method() == Method::Teardown;
+                            self.answer(&request);
+                        }
+                        length
                     }
-                }
-            }
+                    Err(_) => self.read.iter().take_while(|byte| **byte != b'$').count(),
+                },
+            };
+            self.read.advance(length);
         }
         if self.read.capacity() - self.read.len() < READ_SIZE {
             self.read.reserve(PIECE);
@@ -201,7 +203,6 @@ impl Held {
         if is_over {
             self.finish();
         }
-        Ok(())
     }
 
     /// The camera has left: its nodes are asked at once whether they have read everything.
@@ -238,13 +239,11 @@ impl Held {
         }
     }
 
-    /// What a camera asks while it records, to keep its session alive.
+    /// What a camera asks while it records: it keeps its session alive, or pauses, which its node takes for silence.
     fn answer(&mut self, request: &Request<Vec<u8>>) {
         let status = match request.method() {
-            Method::Options | Method::GetParameter | Method::SetParameter | Method::Record | Method::Teardown => {
-                StatusCode::Ok
-            }
-            _ => StatusCode::MethodNotValidInThisState,
+            Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
+            _ => StatusCode::Ok,
         };
         let mut answer = Response::builder(Version::V1_0, status).build(Vec::new());
         if let Some(sequence) = request.header(&headers::CSEQ) {

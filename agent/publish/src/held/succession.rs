@@ -96,7 +96,8 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
     }
     held.legs[0].has_all_of(&held.ring);
     (held.session, held.read, held.answers) = (handover.session, handover.read[..].into(), handover.answers[..].into());
-    held.run().await
+    held.run().await;
+    Ok(())
 }
 
 fn request(bytes: &[u8]) -> io::Result<Request<Vec<u8>>> {

@@ -111,15 +111,25 @@ async fn a_camera_that_went_without_a_word_is_let_go() {
 }
 
 #[tokio::test]
-async fn a_packet_behind_an_empty_line_reaches_the_node() {
+async fn a_packet_behind_stray_bytes_reaches_the_node() {
     let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
     for method in ["ANNOUNCE", "SETUP", "RECORD"] {
         ask(&mut camera, method).await;
     }
-    camera.write_all(b"\r\n$\0\0\x01a$\0\0\x01b").await.unwrap();
-    let mut first = [0; 5];
-    timeout(Duration::from_secs(10), camera.read_exact(&mut first)).await.expect("in time").unwrap();
-    assert_eq!(&first, b"$\0\0\x01a");
+    for stray in [&b"\r\n"[..], b"\0\0\0", b"X\xff"] {
+        camera.write_all(&[stray, b"$\0\0\x01a"].concat()).await.unwrap();
+        let mut back = [0; 5];
+        timeout(Duration::from_secs(10), camera.read_exact(&mut back)).await.expect("in time").unwrap();
+        assert_eq!(&back, b"$\0\0\x01a", "{stray:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_camera_may_pause_and_record_again() {
+    let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
+    for method in ["ANNOUNCE", "SETUP", "RECORD", "PAUSE", "RECORD"] {
+        assert!(ask(&mut camera, method).await.starts_with("RTSP/1.0 200 "), "{method}");
+    }
 }
 
 #[tokio::test]
