@@ -4,14 +4,19 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::AsyncWrite as _;
+use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
 use crate::{Call, Errand, Socket, Successor, adopt, file};
 
 const READ_SIZE: usize = 32 * 1024;
+
+/// When one side has ended, the other is kept for so long: it may be frozen, or gone without a word.
+const HALF_CLOSED_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Splice {
@@ -31,11 +36,15 @@ impl Splice {
         let are_plain = file(&self.client).is_some() && file(&self.node).is_some();
         for tries in 0.. {
             let Self { client, node, for_node, for_client } = &mut self;
-            let mut ended = [false; 2];
+            let (mut ended, mut last) = ([false; 2], None);
             let passing = poll_fn(|cx| {
                 ended[0] = ended[0] || pass(cx, client, for_node, node)?.is_ready();
                 ended[1] = ended[1] || pass(cx, node, for_client, client)?.is_ready();
-                if ended == [true; 2] { Poll::Ready(Ok(())) } else { Poll::Pending }
+                match ended {
+                    [true, true] => Poll::Ready(Ok(())),
+                    [false, false] => Poll::Pending,
+                    _ => last.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_FOR))).as_mut().poll(cx).map(Ok),
+                }
             });
             let call = tokio::select! {
                 ended = passing => return ended,
@@ -87,8 +96,6 @@ fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut S
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream, UnixListener};
 
@@ -97,6 +104,18 @@ mod tests {
     async fn pair() -> io::Result<(TcpStream, Socket)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         Ok((TcpStream::connect(listener.local_addr()?).await?, Socket::Left(listener.accept().await?.0)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_never_closes_is_not_kept_after_its_node_has_left() {
+        let ((_viewer, client), (server, node)) = (tokio::io::duplex(64), tokio::io::duplex(64));
+        let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
+        let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
+        let (successor, minute) = (Successor::default(), Duration::from_secs(60));
+        let mut running = std::pin::pin!(splice.run(&successor));
+        assert!(tokio::time::timeout(minute, &mut running).await.is_err(), "both are there");
+        drop(server);
+        assert!(tokio::time::timeout(minute, running).await.is_ok());
     }
 
     #[tokio::test]
