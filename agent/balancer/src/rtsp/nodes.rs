@@ -83,12 +83,14 @@ impl Nodes {
     pub(super) fn tell(&self, fleet: &Fleet, said: &HashMap<NodeId, Word>, answers: impl Fn(&NodeId) -> bool) {
         let node = |(id, node): (&NodeId, &crate::fleet::Member)| {
             let word = said.get(id).copied().unwrap_or(Word { is_open: node.is_in_service(), weight: 100.0 });
+            // A word from before does not outweigh what the fleet says now.
+            let is_open = word.is_open && (answers(id) || node.is_in_service());
             Node {
                 id: id.clone(),
                 role: node.role,
                 rtsp: node.rtsp,
                 encryption: node.encryption(),
-                is_open: word.is_open && !node.is_down && node.is_heard(answers(id)),
+                is_open: is_open && !node.is_down && node.is_heard(answers(id)),
                 is_alive: node.has_agent(),
                 answers: answers(id),
                 weight: word.weight,
@@ -212,6 +214,17 @@ mod tests {
         }
         hear(&mut fleet, &[1, 3]);
         assert_eq!(open(&fleet, |node| node.as_str() != "dist-2"), [true, false, true]);
+    }
+
+    #[test]
+    fn a_drained_node_is_closed_though_its_last_word_was_ready() {
+        let (mut fleet, nodes) = (Fleet::default(), Nodes::new("lb-1", false));
+        fleet.hear(Mono::default(), &view(vec![member(1, Liveness::Alive, NodeState::Offline)]));
+        let said = fleet.nodes.keys().map(|id| (id.clone(), Word { is_open: true, weight: 100.0 })).collect();
+        for answers in [true, false] {
+            nodes.tell(&fleet, &said, |_| answers);
+            assert_eq!(nodes.watch().borrow()[0].is_open, answers);
+        }
     }
 
     #[test]
