@@ -78,8 +78,9 @@ pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyho
     try_often(async || aws.open_log(group, stream).await).await?;
     let sent = cursor.and_then(|file| std::fs::read_to_string(file).ok()).filter(|sent| !sent.is_empty());
     let from = sent.map_or_else(|| "--boot".to_owned(), |sent| format!("--after-cursor={sent}"));
+    // Without `--all` a text of over 4,096 bytes is `null`.
     let mut journal = Command::new("journalctl")
-        .args(["--follow", "--no-tail", "--output=json", &from])
+        .args(["--follow", "--no-tail", "--all", "--output=json", &from])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
