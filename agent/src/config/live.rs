@@ -71,16 +71,9 @@ const TAKEN: [(&[&str], Take); 10] = [
     }),
     (&["log.level"], |live, new| live.log.level.clone_from(&new.log.level)),
     (
-        &[
-            "mediamtx.capacity",
-            "mediamtx.disk_patience",
-            "mediamtx.min_disk_free",
-            "mediamtx.restart_back_off",
-            "mediamtx.rtsp_readers",
-        ],
+        &["mediamtx.capacity", "mediamtx.disk_patience", "mediamtx.restart_back_off", "mediamtx.rtsp_readers"],
         |live, new| {
             live.mediamtx.capacity = new.mediamtx.capacity;
-            live.mediamtx.min_disk_free = new.mediamtx.min_disk_free;
             // The command itself is taken at a start.
             let can_restart = live.mediamtx.health.can_restart;
             live.mediamtx.health = HealthSettings { can_restart, ..new.mediamtx.health };
