@@ -15,6 +15,7 @@ use mtxfleet_wire::{
     AvailabilityView, DecisionEffect, DecisionView, DrainOutcome, DrainRecord, NodeId, NodeState, OrchestratorView,
     OutcomeView, Role,
 };
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 /// Windows, a drain with its viewers, and a machine that is shared.
 const SOON: Duration = Duration::from_secs(90);
@@ -140,8 +141,15 @@ async fn an_elected_node_tries_is_held_then_drains_nodes_and_puts_one_back_when_
     assert_eq!(in_state(&lab, NodeState::Active).await.expect("said").len(), 4, "{held:#?}");
 
     // It drains one.
+    let mut follows = tokio::process::Command::new(lab::programs::of_workspace("mtxfleet").expect("built"));
+    follows.args(["decisions", "--last", "0", "--follow", "--agent", &at]).stdout(std::process::Stdio::piped());
+    let mut follows = follows.kill_on_drop(true).spawn().expect("started");
+    let mut lines = BufReader::new(follows.stdout.take().expect("piped")).lines();
+    let mut shown = async |part: &str| while !lines.next_line().await.expect("text").expect("more").contains(part) {};
+    tokio::time::timeout(PATIENCE, shown("distribution: ")).await.expect("its heading");
     command(&["resume", "distribution"]).await;
     let first = wait_drained(&lab, 1).await.expect("drained");
+    tokio::time::timeout(PATIENCE, shown(" drain ")).await.expect("whoever follows is shown it");
     assert!(in_state(&lab, NodeState::Active).await.expect("said").contains(&kept), "it is protected");
     command(&["unprotect", kept.as_str()]).await;
     assert_eq!(first[0].outcome, DrainOutcome::Completed);

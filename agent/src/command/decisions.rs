@@ -42,31 +42,31 @@ fn key(view: &DecisionView) -> Key {
 impl Decisions {
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        let (orchestrators, shown) = self.look(&api).await?;
+        let (orchestrators, all) = self.look(&api).await?;
+        let newest = |of_role: &'_ Vec<DecisionView>| of_role[of_role.len().saturating_sub(self.last)..].to_vec();
+        let shown = by_time(all.iter().flat_map(newest));
         if self.json && !self.follow {
             return say_json(&shown);
         }
         say(if self.json { lines(&shown)? } else { render(&orchestrators, &shown) })?;
-        if self.follow { self.go_on(&api, &shown).await } else { Ok(()) }
+        if self.follow { self.go_on(&api, all.iter().flatten().map(key).collect()).await } else { Ok(()) }
     }
 
     /// Shows each new one, until it is stopped.
-    async fn go_on(&self, api: &Api, shown: &[DecisionView]) -> anyhow::Result<()> {
-        let mut known: BTreeSet<Key> = shown.iter().map(key).collect();
+    async fn go_on(&self, api: &Api, mut known: BTreeSet<Key>) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             // An agent that is restarted is there again in a moment.
-            let Ok((_, mut new)) = self.look(api).await else { continue };
-            new.retain(|view| !known.contains(&key(view)));
-            known.extend(new.iter().map(key));
+            let Ok((_, all)) = self.look(api).await else { continue };
+            let new = by_time(all.into_iter().flatten().filter(|view| known.insert(key(view))));
             if !new.is_empty() {
                 say(if self.json { lines(&new)? } else { table(&new, false) })?;
             }
         }
     }
 
-    /// An orchestrator knows more of its own decisions than the others do, so it is asked itself where it answers.
-    async fn look(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<DecisionView>)> {
+    /// The decisions of each. An orchestrator knows more of its own decisions than the others do, so it is asked itself where it answers.
+    async fn look(&self, api: &Api) -> anyhow::Result<(Vec<OrchestratorView>, Vec<Vec<DecisionView>>)> {
         let mut orchestrators: Vec<OrchestratorView> = api.get("/v1/orchestrators").await?;
         orchestrators.retain(|view| self.role.is_none_or(|role| role == view.role));
         let mut all = Vec::new();
@@ -77,18 +77,22 @@ impl Decisions {
                 let leader = view.leader.as_ref().filter(|_| view.standing != StandingView::Acting)?;
                 api.of_node(Some(leader)).await.ok()?.get(&path).await.ok()
             };
-            let mut of_role: Vec<DecisionView> = match of_leader.await {
+            all.push(match of_leader.await {
                 Some(decisions) => decisions,
                 None => api.get(&path).await?,
-            };
-            all.extend(of_role.drain(of_role.len().saturating_sub(self.last)..));
+            });
         }
-        all.sort_by_key(|view| view.last);
         Ok((orchestrators, all))
     }
 }
 
 /// JSON, one a line.
+fn by_time(decisions: impl Iterator<Item = DecisionView>) -> Vec<DecisionView> {
+    let mut decisions: Vec<_> = decisions.collect();
+    decisions.sort_by_key(|view| view.last);
+    decisions
+}
+
 fn lines(decisions: &[DecisionView]) -> serde_json::Result<String> {
     decisions.iter().map(|view| Ok(serde_json::to_string(view)? + "\n")).collect()
 }
