@@ -159,7 +159,7 @@ kinds! {
     MEDIAMTX_ODD = "mediamtx_odd", Warning, 3,
         "MediaMTX's API answers its agent, and not as it should: the agent neither sees who reads nor can drain.",
         "on NAME: systemctl restart mtxfleet && systemctl restart mediamtx";
-    /// The verdict has the storage's answer: often a key, or the role's policy. Recordings
+    /// The verdict has the reason: often a key, the role's policy, or a folder that the agent cannot list. Recordings
     /// [wait on their node's disk](cameras.md#recordings-that-outlive-their-machine) meanwhile.
     ARCHIVE_FAILS = "archive_fails", Warning, 30,
         "Recordings do not get into the archive: those that are deleted here before they do are lost.",
