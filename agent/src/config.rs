@@ -105,7 +105,6 @@ impl Config {
     }
 
     /// What to say where nobody needs a login.
-    #[must_use]
     pub fn open_to_all(&self) -> Option<&'static str> {
         match &self.access {
             None => Some(
@@ -149,7 +148,6 @@ impl Config {
     }
 
     /// The orchestrator that this node stands for, when the fleet has any.
-    #[must_use]
     pub fn orchestrator(&self) -> Option<mtxfleet_leader::Orchestrator> {
         self.orchestrator.enabled.then(|| self.policies.orchestrator(self.node.role))
     }

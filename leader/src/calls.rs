@@ -57,13 +57,11 @@ impl Calls {
     }
 
     /// Whether the group is being listed for this one.
-    #[must_use]
     pub fn lists(&self, by: Asker) -> bool {
         self.under_way.iter().any(|call| call.by == by && call.call == CloudCall::Describe)
     }
 
     /// Whether something is being done for this one.
-    #[must_use]
     pub fn acts(&self, by: Asker) -> bool {
         self.under_way.iter().any(|call| call.by == by && call.call != CloudCall::Describe)
     }

@@ -44,7 +44,6 @@ pub struct Instance {
 
 impl Instance {
     /// Whether the group counts it among the desired ones.
-    #[must_use]
     pub fn counts(&self) -> bool {
         self.state != InstanceState::Ending
     }
@@ -70,7 +69,6 @@ impl Group {
         self.instances.iter().filter(|instance| instance.counts())
     }
 
-    #[must_use]
     pub fn instance(&self, id: &InstanceId) -> Option<&Instance> {
         self.instances.iter().find(|instance| instance.id == *id)
     }

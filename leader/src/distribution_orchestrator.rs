@@ -7,7 +7,6 @@ use crate::engine::{Lead, Metric, MetricRule, Policy};
 /// Two to twenty nodes; down after ten minutes below. Short window, slope and what is kept free (nodes, and not a share:
 /// crowds come in any hour) are those that did best on the generated weeks 1 to 3 of seeds 1 to 5 with a lead of 90 s, at
 /// 0.01 % of viewer-seconds over capacity (docs/ref/simulate.md).
-#[must_use]
 pub fn policy() -> Policy {
     Policy {
         min: 2,

@@ -176,7 +176,6 @@ struct Holding {
 
 impl Election {
     /// `kept` is what was on disk at start.
-    #[must_use]
     pub fn new(role: Role, node: NodeId, run: RunId, settings: ElectionSettings, kept: Terms) -> Self {
         Self {
             role,
@@ -201,7 +200,6 @@ impl Election {
     }
 
     /// What this node is to do now.
-    #[must_use]
     pub fn duty(&self, now: Mono) -> Duty {
         if !self.settings.candidate {
             return Duty::Idle(IdleReason::NotACandidate);
@@ -230,19 +228,16 @@ impl Election {
 
     /// Whether a plan with this token is to be carried out: of the highest term known here, of the run heard first for
     /// it, and on disk.
-    #[must_use]
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.heard.accepts(role, token) && self.kept.accepts(role, token)
     }
 
     /// The highest tokens heard.
-    #[must_use]
     pub const fn terms(&self) -> Terms {
         self.heard
     }
 
     /// For gossip.
-    #[must_use]
     pub fn report(&self, now: Mono) -> TermsReport {
         let held = self.holding.as_ref().filter(|holding| now < holding.valid_until);
         let own = held.map(|holding| LeaseHolder { node: self.node.clone(), token: holding.token });
@@ -288,7 +283,6 @@ impl Election {
     }
 
     /// When [`Election::tick`] is wanted next, whatever happens until then.
-    #[must_use]
     pub fn wake(&self) -> Option<Mono> {
         if !self.settings.candidate || self.state != NodeState::Active {
             return None;

@@ -38,13 +38,11 @@ pub struct Ending {
 }
 
 impl Ending {
-    #[must_use]
     pub const fn new(role: Role, instance: InstanceId) -> Self {
         Self { instance, role, accepted: false, next: Mono(Duration::ZERO), failures: 0 }
     }
 
     /// The cloud was told, and has not refused: this machine may be gone any moment.
-    #[must_use]
     pub fn is_under_way(&self, calls: &Calls) -> bool {
         self.accepted || calls.acts(Asker::OwnEnd)
     }

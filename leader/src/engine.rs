@@ -91,7 +91,6 @@ impl Engine {
         })
     }
 
-    #[must_use]
     pub const fn policy(&self) -> &Policy {
         &self.policy
     }
@@ -159,7 +158,6 @@ impl Engine {
     }
 
     /// The range and the buffer that hold at `wall`.
-    #[must_use]
     pub fn in_force(&self, wall: UnixMillis) -> InForce {
         self.timetable.in_force(&self.policy, wall)
     }

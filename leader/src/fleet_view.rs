@@ -61,7 +61,6 @@ pub struct Peer {
 
 impl Peer {
     /// One of which nothing is known but that it is there.
-    #[must_use]
     pub fn silent(node: NodeId) -> Self {
         Self {
             node,
@@ -96,82 +95,69 @@ pub struct Member {
 
 impl Member {
     /// One that is heard, with figures of `now`.
-    #[must_use]
     pub const fn heard(peer: Peer, now: Mono) -> Self {
         Self { peer, liveness: Liveness::Alive, heard: true, silent_since: None, is_told: false, sampled_at: now }
     }
 
     /// Neither suspected nor dead.
-    #[must_use]
     pub fn is_alive(&self) -> bool {
         self.liveness == Liveness::Alive
     }
 
     /// False also for one that has not said what it is.
-    #[must_use]
     pub fn is_of(&self, role: Role) -> bool {
         self.peer.facts.as_ref().is_some_and(|facts| facts.role == role)
     }
 
     /// Its machine, where a cloud started it.
-    #[must_use]
     pub fn instance(&self) -> Option<&InstanceId> {
         self.peer.facts.as_ref()?.instance.as_ref()
     }
 
     /// What its machine was started from, where its cloud says so.
-    #[must_use]
     pub fn image(&self) -> Option<&ImageId> {
         self.peer.facts.as_ref()?.image.as_ref()
     }
 
     /// As it said last.
-    #[must_use]
     pub fn health(&self) -> Option<&HealthReport> {
         self.peer.load.as_ref()?.health.as_ref()
     }
 
     /// As it said last.
-    #[must_use]
     pub fn is_in(&self, state: NodeState) -> bool {
         self.peer.load.as_ref().is_some_and(|load| load.state == state)
     }
 
     /// Dead, and not known to have left service before.
-    #[must_use]
     pub fn is_missed(&self) -> bool {
         self.liveness == Liveness::Dead && !self.is_in(NodeState::Offline)
     }
 
     /// Left service before it fell silent, or was ended in its drain, before it could say that it is done.
-    #[must_use]
     pub fn has_left(&self) -> bool {
         self.is_in(NodeState::Offline) || self.is_in(NodeState::Draining) && !self.is_alive()
     }
 
     /// In service, and its MediaMTX answers, as far as it said.
-    #[must_use]
     pub fn serves(&self, role: Role) -> bool {
         let in_service = self.peer.load.as_ref().is_some_and(|load| load.state == NodeState::Active && load.is_well());
         self.is_alive() && self.is_of(role) && in_service
     }
 
     /// Outbound bits per second it can take on; `None` when it did not say what it carries.
-    #[must_use]
     pub fn spare(&self) -> Option<Bitrate> {
         let load = self.peer.load.as_ref()?;
         Some(Bitrate(load.capacity.0.saturating_sub(load.outbound?.0)))
     }
 
     /// Whether its figures are of now.
-    #[must_use]
     pub fn is_fresh(&self, now: Mono) -> bool {
         self.peer.load.is_some() && now.since(self.sampled_at) < STALE_AFTER
     }
 
     /// By how many milliseconds its clock is ahead of this node's, some hundred for the way of its report apart; `None` where it
     /// has said nothing new for long.
-    #[must_use]
     pub fn clock_ahead(&self, now: Mono, wall: UnixMillis) -> Option<i64> {
         let load = self.peer.load.as_ref().filter(|load| self.is_fresh(now) && load.sampled.0 > 0)?;
         let heard = wall.0.saturating_sub(now.since(self.sampled_at).as_millis() as u64);
@@ -179,17 +165,14 @@ impl Member {
     }
 
     /// Its streams and their legs; none of a dead node, whose last report stays in gossip for a quarter of an hour.
-    #[must_use]
     pub fn streams(&self) -> &[StreamReport] {
         if self.liveness == Liveness::Dead { &[] } else { &self.peer.streams }
     }
 
-    #[must_use]
     pub fn has_ready(&self, stream: &StreamName) -> bool {
         self.peer.streams.iter().any(|s| s.ready && s.name == *stream)
     }
 
-    #[must_use]
     pub fn view(&self) -> MemberView {
         MemberView {
             node: self.peer.node.clone(),
@@ -243,7 +226,6 @@ pub struct Fleet {
 
 impl Fleet {
     /// `me`: this node.
-    #[must_use]
     pub fn new(me: NodeId, dead_after: Duration) -> Self {
         let me = Member::heard(Peer { alive: true, ..Peer::silent(me) }, Mono::default());
         Self { others: BTreeMap::new(), me, dead_after, missed: None, passed: Mono::default(), version: 0 }
@@ -336,7 +318,6 @@ impl Fleet {
     }
 
     /// Another one whenever something about a member may have changed.
-    #[must_use]
     pub const fn version(&self) -> u64 {
         self.version
     }
@@ -369,18 +350,15 @@ impl Fleet {
         self.everyone().filter(move |member| member.is_of(role))
     }
 
-    #[must_use]
     pub fn hears_somebody(&self) -> bool {
         self.others_alive().next().is_some()
     }
 
-    #[must_use]
     pub const fn me(&self) -> &Member {
         &self.me
     }
 
     /// Anybody, this node too.
-    #[must_use]
     pub fn get(&self, node: &NodeId) -> Option<&Member> {
         if *node == self.me.peer.node { Some(&self.me) } else { self.others.get(node) }
     }
@@ -391,7 +369,6 @@ impl Fleet {
     }
 
     /// The first node in the order that lives speaks for the dead: whether that is this one.
-    #[must_use]
     pub fn speaks_for_the_dead(&self) -> bool {
         !self.others_alive().any(|m| m.peer.node < self.me.peer.node)
     }
@@ -400,13 +377,11 @@ impl Fleet {
     ///
     /// A claim whose bytes are growing wins, then that of the highest generation; clocks are never compared. What grew at a node that is
     /// suspected counts no more than what has just come to another one.
-    #[must_use]
     pub fn owners(&self) -> BTreeMap<&StreamName, &Member> {
         self.best_claims(|member| member.liveness != Liveness::Dead)
     }
 
     /// The same with those that dead nodes had last and nobody else has: it may be that only the agent there is away.
-    #[must_use]
     pub fn last_owners(&self) -> BTreeMap<&StreamName, &Member> {
         let mut owners = self.best_claims(|member| member.liveness == Liveness::Dead);
         owners.extend(self.owners());

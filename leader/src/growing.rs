@@ -76,7 +76,6 @@ pub struct Seat {
 }
 
 impl Seat {
-    #[must_use]
     pub fn of(member: &Member, counted: bool) -> Self {
         let load = member.peer.load.as_ref();
         let is_up = load.is_some_and(|load| load.state == NodeState::Active && load.server == ServerHealth::Up);
@@ -152,7 +151,6 @@ pub struct Growing {
 }
 
 impl Growing {
-    #[must_use]
     pub fn new(role: Role, settings: GrowthSettings) -> Self {
         Self {
             role,
@@ -196,7 +194,6 @@ impl Growing {
     }
 
     /// The newest complete listing, while it is fresh enough to act on, and this node may act.
-    #[must_use]
     pub fn group(&self, now: Mono) -> Option<&Group> {
         self.mandate?;
         self.fresh_listing(now).map(|listing| &listing.group)
@@ -208,7 +205,6 @@ impl Growing {
     }
 
     /// The number of the newest complete listing: what was decided before it says nothing of it.
-    #[must_use]
     pub fn listing(&self) -> Option<u64> {
         self.listed.as_ref().map(|listing| listing.number)
     }
@@ -275,7 +271,6 @@ impl Growing {
     }
 
     /// From launch to service, as seen of this group's last launches; `None` before the first.
-    #[must_use]
     pub fn lead(&self) -> Option<Duration> {
         self.launches.lead()
     }
@@ -287,7 +282,6 @@ impl Growing {
 
     /// Why the cloud would not let this instance end; such a node is not to be drained. `None` where it would, or where
     /// it is not known.
-    #[must_use]
     pub fn keeps(&self, instance: &InstanceId) -> Option<String> {
         let group = &self.listed.as_ref()?.group;
         let instance = group.instance(instance)?;
@@ -306,14 +300,12 @@ impl Growing {
     }
 
     /// Whether the cloud lets this instance go at no size of its group.
-    #[must_use]
     pub fn protects(&self, instance: &InstanceId) -> bool {
         let group = self.listed.as_ref().map(|listing| &listing.group);
         group.is_some_and(|group| group.keeps.is_some() || group.instance(instance).is_some_and(|it| it.protected))
     }
 
     /// What the cloud does not do as it was asked.
-    #[must_use]
     pub fn notes(&self, now: Mono) -> Vec<Note> {
         let problem = self.problem.as_ref().or(self.registry.as_ref()).or(self.outgoing.problem()).cloned();
         let Some(listing) = &self.listed else { return problem.into_iter().collect() };

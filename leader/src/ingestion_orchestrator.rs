@@ -6,7 +6,6 @@ use std::time::Duration;
 use crate::engine::{Lead, Metric, MetricRule, Policy};
 
 /// One to ten nodes; down after five minutes below.
-#[must_use]
 pub fn policy() -> Policy {
     Policy {
         min: 1,

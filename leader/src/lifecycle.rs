@@ -101,7 +101,6 @@ impl Lifecycle {
         self.farewell = farewell;
     }
 
-    #[must_use]
     pub const fn farewell(&self) -> Option<&Farewell> {
         self.farewell.as_ref()
     }

@@ -34,7 +34,6 @@ pub fn since_when<K: Ord>(before: &BTreeMap<K, Mono>, now: Mono, there: impl Ite
 }
 
 /// The pause after a failure: `first`, doubled for each of the `failures` before it, up to `longest`.
-#[must_use]
 pub fn back_off(first: Duration, longest: Duration, failures: u32) -> Duration {
     (first * 2_u32.pow(failures.min(10))).min(longest)
 }

@@ -16,22 +16,18 @@ pub struct Assessed<'a> {
 
 impl<'a> Assessed<'a> {
     /// As gossip has it; `now` tells how old its figures are.
-    #[must_use]
     pub fn new(member: &'a Member, now: Mono) -> Self {
         Self { member, liveness: member.liveness, is_fresh: member.is_fresh(now) }
     }
 
-    #[must_use]
     pub const fn node(&self) -> &'a NodeId {
         &self.member.peer.node
     }
 
-    #[must_use]
     pub const fn load(&self) -> Option<&'a LoadReport> {
         self.member.peer.load.as_ref()
     }
 
-    #[must_use]
     pub fn instance(&self) -> Option<&'a InstanceId> {
         self.member.instance()
     }
@@ -83,7 +79,6 @@ pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Op
 
 impl Metric {
     /// What a node says that it carries. `None` where it does not know: half of a sum is no figure.
-    #[must_use]
     pub fn of(self, load: &LoadReport) -> Option<f64> {
         match self {
             Self::Cameras => load.cameras.map(f64::from),

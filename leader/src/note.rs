@@ -70,7 +70,6 @@ fn without_leader(role: Option<Role>) -> String {
 
 impl Note {
     /// Two notes of the same kind about the same are one that goes on, whatever its figures are by now.
-    #[must_use]
     pub fn about(&self) -> (Discriminant<Self>, String) {
         let whom = match self {
             Self::KeptByCloud { instance, .. } | Self::NotEnded { instance, .. } | Self::Replaced { instance, .. } => {

@@ -88,7 +88,6 @@ impl Orchestrator {
         }
     }
 
-    #[must_use]
     pub const fn policy(&self) -> &Policy {
         self.engine.policy()
     }
@@ -103,7 +102,6 @@ impl Orchestrator {
     }
 
     /// The plan that holds now.
-    #[must_use]
     pub const fn plan(&self) -> Option<&Plan> {
         self.last.as_ref()
     }
@@ -135,7 +133,6 @@ impl Orchestrator {
     }
 
     /// Whether the size that was decided on last counts this node: it serves, launches or is in doubt, and is not to go.
-    #[must_use]
     pub fn counts(&self, node: &NodeId) -> bool {
         self.counted.contains(node)
     }

@@ -29,7 +29,6 @@ pub const BALANCE: f64 = 1.25;
 ///
 /// Where it rises by a camera, the cameras that found their node full go home all at once. Not rounding up the last quarter
 /// keeps that away from inventories that are 4, 8 or 12 times the nodes.
-#[must_use]
 pub fn bound(cameras: usize, takers: usize) -> usize {
     let takers = takers.max(1);
     // floor(5/4 x mean + 3/4) in whole numbers: the same on every machine.
@@ -38,7 +37,6 @@ pub fn bound(cameras: usize, takers: usize) -> usize {
 
 /// Where each camera goes; empty when there is nobody to take any. Who places one inventory again and again keeps a
 /// [`Placer`].
-#[must_use]
 pub fn place<'a>(
     cameras: impl IntoIterator<Item = &'a StreamName>,
     takers: &BTreeSet<NodeId>,
@@ -75,7 +73,6 @@ fn order(node: &NodeId, cameras: &[u64]) -> Preferences {
 const NOBODY: u32 = u32::MAX;
 
 impl Placer {
-    #[must_use]
     pub fn new<'a>(cameras: impl IntoIterator<Item = &'a StreamName>) -> Self {
         let names: BTreeSet<&StreamName> = cameras.into_iter().collect();
         let keys = names.iter().map(|name| fnv1a(name.as_str().as_bytes())).collect();
@@ -127,7 +124,6 @@ impl Placer {
 }
 
 /// Cameras that are at another node in `after` than in `before`. Those that are in one of the two only do not count.
-#[must_use]
 pub fn moved(before: &BTreeMap<StreamName, NodeId>, after: &BTreeMap<StreamName, NodeId>) -> usize {
     before.iter().filter(|(camera, node)| after.get(*camera).is_some_and(|now| now != *node)).count()
 }

@@ -34,13 +34,11 @@ pub struct Plan {
 
 impl Plan {
     /// What this plan is judged by.
-    #[must_use]
     pub const fn token(&self) -> Token {
         Token { epoch: self.id.epoch, run: self.run }
     }
 
     /// Whether both want the same, whoever made them and why.
-    #[must_use]
     pub fn wants_the_same(&self, other: &Self) -> bool {
         let same_size = (self.size, self.renews) == (other.size, other.renews);
         self.role == other.role && same_size && self.drains.keys().eq(other.drains.keys())

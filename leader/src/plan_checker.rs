@@ -60,7 +60,6 @@ pub struct Given<'a> {
 }
 
 /// Everything that is wrong with `plan`.
-#[must_use]
 pub fn check(plan: &Plan, given: Given<'_>) -> Vec<Violation> {
     let Given { parent, nodes, .. } = given;
     let mut problems = Vec::new();

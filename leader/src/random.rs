@@ -5,13 +5,11 @@
 pub struct Random(u64);
 
 impl Random {
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// A generator for one purpose of several that share a seed.
-    #[must_use]
     pub fn for_purpose(seed: u64, purpose: u32) -> Self {
         Self(Self(seed).next() ^ u64::from(purpose).wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }

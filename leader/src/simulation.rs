@@ -38,7 +38,6 @@ pub struct World {
 
 impl World {
     /// Nodes without which a load of so many nodes' worth would be over capacity, within the range.
-    #[must_use]
     pub fn nodes_for(&self, worth: f64) -> u32 {
         (worth.ceil() as u32).clamp(self.min, self.max)
     }
@@ -51,7 +50,6 @@ impl World {
     }
 
     /// Nodes' worth at each step of `trace`, whether anybody said so or not.
-    #[must_use]
     pub fn needed(&self, trace: &Trace) -> Vec<f64> {
         let at = |series: &Option<trace::Series>, at: usize| series.as_ref().map(|series| series.values[at]);
         let readers = trace.readers.values.iter().enumerate();
@@ -115,7 +113,6 @@ pub struct Outcome {
 
 impl Outcome {
     /// Share of viewer-seconds over capacity.
-    #[must_use]
     pub fn over_share(&self) -> f64 {
         if self.viewer_seconds > 0.0 { self.over_viewer_seconds / self.viewer_seconds } else { 0.0 }
     }
@@ -145,7 +142,6 @@ pub struct Comparison<'a> {
 
 impl Comparison<'_> {
     /// Of the rule whose name begins so.
-    #[must_use]
     pub fn outcome(&self, named: &str) -> Option<&Outcome> {
         self.rows.iter().find(|(name, _)| name.starts_with(named)).map(|(_, outcome)| outcome)
     }

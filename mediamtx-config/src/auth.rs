@@ -18,7 +18,6 @@ pub enum Auth {
 }
 
 impl Auth {
-    #[must_use]
     pub fn anyone(actions: impl IntoIterator<Item = Action>) -> Self {
         Self::Internal { users: vec![User::anyone(actions)] }
     }
@@ -122,7 +121,6 @@ pub enum Action {
 
 impl Action {
     /// As MediaMTX calls it.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Publish => "publish",

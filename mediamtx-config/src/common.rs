@@ -31,7 +31,6 @@ pub struct FleetWide {
 }
 
 impl FleetWide {
-    #[must_use]
     pub fn new(credential: Credential) -> Self {
         Self {
             credential,

@@ -60,7 +60,6 @@ pub struct Hls {
 }
 
 impl Hls {
-    #[must_use]
     pub const fn new(address: SocketAddr) -> Self {
         Self { address, believes_all: false }
     }
@@ -82,7 +81,6 @@ pub struct WebRtc {
 impl DistributionServer {
     /// `fleet` is the credential that every member uses between nodes, `node` this node's id, `resolver` where its
     /// agent's resolver listens.
-    #[must_use]
     pub fn new(fleet: impl Into<FleetWide>, node: impl Into<String>, resolver: SocketAddr) -> Self {
         Self {
             common: Common::new(fleet.into(), Auth::anyone([Action::Read])),

@@ -68,7 +68,6 @@ impl Document {
     }
 
     /// Whether this text was rendered, by this release or an older one, and not written by hand.
-    #[must_use]
     pub fn is_rendered(text: &str) -> bool {
         text.lines().next().is_some_and(|line| line.starts_with("# ") && line.contains(" node of mtxfleet, "))
     }
@@ -103,13 +102,11 @@ impl Document {
     }
 
     /// Whether MediaMTX reads the same in both.
-    #[must_use]
     pub fn has_settings_of(&self, other: &Self) -> bool {
         self.settings == other.settings
     }
 
     /// The paths whose `key` begins with `mark`, as [`Self::add_paths`] takes them.
-    #[must_use]
     pub fn marked(&self, key: &str, mark: &str) -> Vec<(String, String)> {
         let paths = self.settings.map("paths");
         let marked = paths.entries().filter(|(_, path)| is_marked(path, key, mark));
@@ -129,7 +126,6 @@ impl Document {
     }
 
     /// This file with the users of `new`; `None` where one of the two has none.
-    #[must_use]
     pub fn with_users_of(&self, new: &Self) -> Option<Self> {
         const USERS: &str = "authInternalUsers";
         let mut settings = self.settings.clone();
@@ -140,7 +136,6 @@ impl Document {
 
     /// This file, but with the settings of `old` wherever MediaMTX would close connections for a change, and the names of those.
     /// Paths that come or go close only what has their name, which is for `is_live`.
-    #[must_use]
     pub fn sparing(&self, old: &Self, is_live: impl Fn(&str) -> bool) -> (Self, Vec<String>) {
         let mut spared = self.clone();
         let mut kept = Vec::new();

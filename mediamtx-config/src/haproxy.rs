@@ -125,7 +125,6 @@ pub struct DistributionFrontends {
 }
 
 impl DistributionFrontends {
-    #[must_use]
     pub const fn rtsp_only(rtsp: Frontend) -> Self {
         Self { rtsp, hls: None, whep: None, balance_factor: 150 }
     }
@@ -163,7 +162,6 @@ impl Server {
 }
 
 impl Haproxy {
-    #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),

@@ -53,7 +53,6 @@ impl Default for Recording {
 
 impl IngestionServer {
     /// `fleet` is the credential that every member uses between nodes.
-    #[must_use]
     pub fn new(fleet: impl Into<FleetWide>) -> Self {
         // Workers read here for some seconds, too, while a camera changes its node.
         let auth = Auth::anyone([Action::Publish, Action::Read]);

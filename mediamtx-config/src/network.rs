@@ -10,13 +10,11 @@ use ipnet::IpNet;
 pub struct Network(IpNet);
 
 impl Network {
-    #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
 
     /// This network but for the addresses in `hole`, as few networks as that takes.
-    #[must_use]
     pub fn without(&self, hole: &Self) -> Vec<Self> {
         if hole.0.contains(&self.0) {
             return Vec::new();

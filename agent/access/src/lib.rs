@@ -155,7 +155,6 @@ impl Doorman {
     }
 
     /// Whether this login, whatever its password, may do this once nobody gets in without one. Whom a login server knows nobody can say.
-    #[must_use]
     pub fn knows(&self, question: &Question) -> bool {
         let rules = self.rules();
         let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && !question.user.is_empty();
@@ -166,13 +165,11 @@ impl Doorman {
         self.rules().users.iter().any(|user| !user.is_anybody() && user.may(question))
     }
 
-    #[must_use]
     pub fn lets_anybody(&self) -> bool {
         self.rules().users.iter().any(User::is_anybody)
     }
 
     /// There is `[access]`. Who may watch without it may not play recordings.
-    #[must_use]
     pub fn guards(&self) -> bool {
         self.rules().guards
     }
@@ -306,7 +303,6 @@ impl Doorman {
     }
 
     /// How many were let in.
-    #[must_use]
     pub fn collector(self: &Arc<Self>) -> Collector {
         let doorman = Arc::clone(self);
         Box::new(move || {

@@ -26,7 +26,6 @@ pub fn check(text: &str) -> Result<String, String> {
 }
 
 /// Whether `password` is the one that was hashed. Takes some milliseconds: not for a thread that others wait for.
-#[must_use]
 pub fn is(hashed: &str, password: &str) -> bool {
     match hashed.split_once(':') {
         Some(("argon2", hash)) => {
@@ -65,7 +64,6 @@ pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
 }
 
 /// Takes as long for what is nearly right as for anything else.
-#[must_use]
 pub fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |differing, (a, b)| differing | (a ^ b)) == 0
 }

@@ -62,7 +62,6 @@ impl DoormanServer {
         }
     }
 
-    #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }

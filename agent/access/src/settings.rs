@@ -43,7 +43,6 @@ pub struct Tokens {
 
 impl Access {
     /// What holds without `[access]`: anybody may publish and watch.
-    #[must_use]
     pub fn of_everybody() -> Self {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
         // MediaMTX need not ask for these.
@@ -52,19 +51,16 @@ impl Access {
     }
 
     /// Nobody gets in.
-    #[must_use]
     pub fn of_nobody() -> Self {
         Self { users: Vec::new(), ..Self::of_everybody() }
     }
 
     /// Somebody beside the users' list has a say, so that MediaMTX must ask.
-    #[must_use]
     pub const fn needs_doorman(&self) -> bool {
         self.http.is_some() || self.tokens.is_some()
     }
 
     /// Some user stands without name and networks, and may do this.
-    #[must_use]
     pub fn lets_anybody(&self, action: Action) -> bool {
         let may = |user: &User| user.permissions.iter().any(|permission| permission.action == action);
         self.users.iter().any(|user| user.user == "any" && user.ips.is_empty() && may(user))
@@ -76,7 +72,6 @@ impl Access {
     }
 
     /// As MediaMTX of a node of this role is told. Nobody publishes to distribution nodes.
-    #[must_use]
     pub fn auth(&self, role: Role) -> Auth {
         if self.needs_doorman() {
             return Auth::Agent { address: self.doorman };
@@ -90,7 +85,6 @@ impl Access {
     }
 
     /// What it leaves to anybody on a node of this role.
-    #[must_use]
     pub fn open(&self, role: Role) -> Open {
         let publish = role == Role::Ingestion && self.lets_anybody(Action::Publish);
         Open { publish, watch: self.lets_anybody(Action::Read) }

@@ -84,7 +84,6 @@ struct Given {
 }
 
 impl Aws {
-    #[must_use]
     pub fn new(settings: AwsSettings, metadata: Metadata) -> Self {
         let http =
             aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
@@ -101,12 +100,10 @@ impl Aws {
         }))
     }
 
-    #[must_use]
     pub fn settings(&self) -> &AwsSettings {
         &self.0.settings
     }
 
-    #[must_use]
     pub fn metadata(&self) -> &Metadata {
         &self.0.metadata
     }

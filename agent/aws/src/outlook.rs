@@ -113,7 +113,6 @@ impl Outlook {
     }
 
     /// `ends_by`: where the group ends it and no hook would hold it.
-    #[must_use]
     pub fn farewell(&self, ends_by: Option<UnixMillis>) -> Option<Farewell> {
         let by_group = self.is_ending.then(|| ("its group ends it".to_owned(), ends_by));
         let all = || by_group.iter().chain(&self.notices);

@@ -104,7 +104,6 @@ impl std::fmt::Display for ErrorAnswer {
 
 impl StorageError {
     /// And not of the file that was to go there.
-    #[must_use]
     pub const fn is_of_storage(&self) -> bool {
         !matches!(self, Self::File(_))
     }

@@ -26,7 +26,6 @@ const MOVED_AFTER: u32 = 10;
 const FRESH_FOR: Duration = Duration::from_secs(2);
 
 /// HAProxy takes every character of a node's id in a server's name but one, and one that no id has.
-#[must_use]
 pub fn server_name(node: &NodeId) -> String {
     node.as_str().replace('~', ":")
 }

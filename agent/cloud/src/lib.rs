@@ -180,7 +180,6 @@ impl CloudHandle {
     }
 
     /// The cloud's own, if it has one.
-    #[must_use]
     pub fn load_balancer(&self) -> Option<Arc<dyn LoadBalancer>> {
         self.driver.load_balancer()
     }
@@ -190,7 +189,6 @@ impl CloudHandle {
         self.driver.set_heard(live, replaced);
     }
 
-    #[must_use]
     pub const fn stats(&self) -> &Arc<CloudStats> {
         &self.stats
     }
@@ -232,7 +230,6 @@ impl CloudHandle {
 }
 
 /// What a call is called in logs and metrics.
-#[must_use]
 pub const fn name(call: &CloudCall) -> &'static str {
     match call {
         CloudCall::Describe => "describe",

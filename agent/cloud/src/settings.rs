@@ -38,7 +38,6 @@ pub enum CloudDriver {
 
 impl CloudDriver {
     /// What this machine was started from, where the cloud says so.
-    #[must_use]
     pub fn image(&self) -> Option<&ImageId> {
         if let Self::Aws(aws) = self { aws.machine.image.as_ref() } else { None }
     }

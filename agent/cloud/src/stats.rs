@@ -56,7 +56,6 @@ impl CloudStats {
     }
 
     /// For `/metrics`.
-    #[must_use]
     pub fn collector(self: &Arc<Self>) -> Collector {
         let stats = Arc::clone(self);
         Box::new(move || stats.samples())

@@ -34,7 +34,6 @@ impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex f
 pub type Socket = Either<TcpStream, Box<dyn Duplex>>;
 
 /// Of a plain connection: another process can go on with that.
-#[must_use]
 pub fn file(socket: &Socket) -> Option<BorrowedFd<'_>> {
     match socket {
         Either::Left(plain) => Some(plain.as_fd()),
@@ -51,7 +50,6 @@ pub fn adopt(file: OwnedFd) -> io::Result<TcpStream> {
 }
 
 /// The path that a request names, without its query.
-#[must_use]
 pub fn path(request: &rtsp_types::Request<Vec<u8>>) -> &str {
     request.request_uri().map_or("", |url| url.path().trim_matches('/'))
 }

@@ -35,14 +35,12 @@ impl Logins {
         refusals.note(Mono(self.0.elapsed()), Attempt { address: &address, publishes, stream, user }, wrong);
     }
 
-    #[must_use]
     pub fn refused(&self) -> Vec<Refusal> {
         self.1.lock().unwrap_or_else(PoisonError::into_inner).often(Mono(self.0.elapsed()))
     }
 }
 
 /// User and password of a Basic login (RFC 7617).
-#[must_use]
 pub fn basic(authorization: &str) -> Option<(String, String)> {
     let (scheme, value) = authorization.split_once(' ')?;
     let shown = STANDARD.decode(value.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;

@@ -71,7 +71,6 @@ pub struct Successor {
 }
 
 impl Successor {
-    #[must_use]
     pub fn at(socket: PathBuf) -> Self {
         Self { socket: Arc::new(socket), ..Self::default() }
     }

@@ -99,7 +99,6 @@ impl Blocker {
     }
 
     /// In words, without a figure that runs down by itself: what is gossiped is news to all nodes each time it changes.
-    #[must_use]
     pub fn gist(&self) -> String {
         match self {
             Self::NotQuiet { .. } => "new sessions came until just now".to_owned(),

@@ -36,7 +36,6 @@ pub struct CameraMove {
 }
 
 impl CameraMove {
-    #[must_use]
     pub fn begin(id: DrainId, node: NodeId, settings: DrainSettings, now: Mono, wall: UnixMillis) -> Self {
         let reason = "cameras are placed elsewhere".to_owned();
         let (forced, keep, by_hand, ordered_by, plan) = Default::default();
@@ -46,7 +45,6 @@ impl CameraMove {
         Self { drain, moving: BTreeMap::new(), moved: BTreeMap::new(), kept: BTreeSet::new() }
     }
 
-    #[must_use]
     pub fn id(&self) -> &DrainId {
         self.drain.id()
     }
@@ -135,13 +133,11 @@ impl CameraMove {
         }
     }
 
-    #[must_use]
     pub fn is_over(&self) -> bool {
         self.moving.is_empty()
     }
 
     /// Whether MediaMTX here may let go of a camera: nobody who can be told reads it here any more.
-    #[must_use]
     pub fn is_released(&self, stream: &StreamName) -> bool {
         self.moving.contains_key(stream) && self.drain.is_released(stream)
     }
@@ -152,7 +148,6 @@ impl CameraMove {
     }
 
     /// When who is left of the camera that is on its way for longest is cut.
-    #[must_use]
     pub fn deadline(&self) -> UnixMillis {
         let first = self.moving.values().min().copied().unwrap_or(self.drain.live.begun);
         let added = first.since(self.drain.live.begun) + self.drain.settings.camera_deadline;
@@ -160,12 +155,10 @@ impl CameraMove {
     }
 
     /// What goes into gossip.
-    #[must_use]
     pub fn report(&self) -> DrainReport {
         DrainReport { deadline: self.deadline(), ..self.drain.report() }
     }
 
-    #[must_use]
     pub fn record(&self, wall: UnixMillis) -> HandOverRecord {
         let led = |leg: &&crate::LegProgress| !leg.bridge && leg.asked_once;
         let cut = self.drain.legs.values().filter(|leg| leg.end == LegEnd::Disconnected);

@@ -83,20 +83,17 @@ impl CameraProgress {
 
 impl Drain {
     /// Streams that MediaMTX here must not have any more, though they may be configured.
-    #[must_use]
     pub fn released(&self) -> Vec<StreamName> {
         self.cameras.iter().filter(|(_, camera)| camera.released).map(|(stream, _)| stream.clone()).collect()
     }
 
     /// Whether MediaMTX here may let go of a camera's stream: nobody who can be told reads it here.
-    #[must_use]
     pub fn is_released(&self, stream: &StreamName) -> bool {
         self.cameras.get(stream).is_some_and(|camera| camera.released)
     }
 
     /// Whether this node still claims the stream as its own: not once another has it, nor from a moment before its
     /// camera is disconnected. So the resolvers of the distribution nodes send nobody here any more.
-    #[must_use]
     pub fn claims(&self, stream: &StreamName) -> bool {
         let withdrawn = |camera: &CameraProgress| {
             camera.live.owner_seen.is_some()

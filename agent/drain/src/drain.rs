@@ -115,7 +115,6 @@ pub(crate) struct Live {
 impl Drain {
     /// Begins. The node is out of the load balancers' choice from this moment: phase 1 announces it to them together
     /// with the workers, phase 2 sees that they heard.
-    #[must_use]
     pub fn begin(order: Order, settings: DrainSettings, now: Mono, wall: UnixMillis) -> (Self, Vec<Action>) {
         let drain = Self {
             order,
@@ -224,12 +223,10 @@ impl Drain {
         Ok(vec![Action::Cancelled(self.record(wall, DrainOutcome::Cancelled))])
     }
 
-    #[must_use]
     pub fn id(&self) -> &DrainId {
         &self.order.drain
     }
 
-    #[must_use]
     pub const fn order(&self) -> &Order {
         &self.order
     }
@@ -239,24 +236,20 @@ impl Drain {
         self.order.keep(machine);
     }
 
-    #[must_use]
     pub const fn started(&self) -> UnixMillis {
         self.started
     }
 
-    #[must_use]
     pub const fn phase(&self) -> Phase {
         self.phase
     }
 
     /// Those that are over.
-    #[must_use]
     pub fn phases(&self) -> &[PhaseTime] {
         &self.phases
     }
 
     /// When the last phase ends at the latest, if no more cameras move.
-    #[must_use]
     pub fn deadline(&self) -> UnixMillis {
         let longest = self.settings.total(self.ingestion) + self.moved_after;
         self.end_after_newcomers(UnixMillis(self.started.0 + longest.as_millis() as u64))
@@ -286,7 +279,6 @@ impl Drain {
     }
 
     /// What goes into gossip.
-    #[must_use]
     pub fn report(&self) -> DrainReport {
         let publishes = |stream: &StreamName| self.cameras.get(stream).is_some_and(CameraProgress::is_cut_first);
         let (moving, streams) = self.told(publishes);
@@ -324,7 +316,6 @@ impl Drain {
     }
 
     /// What is shown live.
-    #[must_use]
     pub fn view(&self, now: Mono) -> DrainView {
         let (spent, longest) = (self.spent_in_phase(now), transition::deadline(self, self.phase) + self.progress());
         DrainView {

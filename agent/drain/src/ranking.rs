@@ -9,7 +9,6 @@ use crate::observation::Successor;
 /// Nodes for a stream, best first: those that have it open, then by rendezvous hashing on the stream weighted by spare
 /// bandwidth. All legs of one stream get the same order, so that it is pulled from its owner once and not by every
 /// node; different streams spread over the nodes.
-#[must_use]
 pub fn rank<'a>(stream: &StreamName, candidates: &'a [Successor]) -> Vec<&'a Successor> {
     let score = |c: &Successor| rendezvous_score(stream.as_str(), c.node.as_str(), weight(c));
     let mut ranked: Vec<&Successor> = candidates.iter().collect();

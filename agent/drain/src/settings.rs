@@ -64,13 +64,11 @@ impl Default for DrainSettings {
 
 impl DrainSettings {
     /// `disconnects_per_second`, never zero.
-    #[must_use]
     pub const fn pace(&self) -> f64 {
         self.disconnects_per_second.max(0.1)
     }
 
     /// The longest a drain can take.
-    #[must_use]
     pub fn total(&self, of_ingestion: bool) -> Duration {
         let (third, grace) = match of_ingestion {
             true => (self.camera_deadline, self.recording_grace),

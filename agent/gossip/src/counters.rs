@@ -44,7 +44,6 @@ impl Refusal {
     ];
 
     /// The `reason` label of the metric.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Forged => "forged",
@@ -90,7 +89,6 @@ impl GossipCounters {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    #[must_use]
     pub fn snapshot(&self) -> GossipFigures {
         let refused = Refusal::ALL.map(|why| (why, self.refused[why as usize].load(Relaxed))).into();
         GossipFigures { refused, ..*self.figures() }
@@ -127,7 +125,6 @@ pub struct GossipFigures {
 }
 
 impl GossipFigures {
-    #[must_use]
     pub fn refused(&self, why: Refusal) -> u64 {
         self.refused[why as usize].1
     }

@@ -88,14 +88,12 @@ pub struct Detector {
 }
 
 /// Looks without a sign of life after which a node is asked; `round`: time between two heartbeats.
-#[must_use]
 pub fn quiet_looks(round: Duration) -> u32 {
     ((round * QUIET_ROUNDS).as_millis().div_ceil(LOOK_EVERY.as_millis()) as u32).max(2)
 }
 
 impl Detector {
     /// `round`: time between two heartbeats. `random` makes the numbers that answers to this node must bear.
-    #[must_use]
     pub fn new(me: Subject, round: Duration, random: u64) -> Self {
         Self {
             me,
@@ -179,19 +177,16 @@ impl Detector {
         }
     }
 
-    #[must_use]
     pub fn is_alive(&self, node: &NodeId) -> bool {
         self.watched.get(node).is_some_and(|watched| watched.silence.alive())
     }
 
     /// Whether somebody fell silent so lately that others keep time over it.
-    #[must_use]
     pub fn somebody_fell_silent(&self) -> bool {
         self.watched.values().any(|watched| watched.silence.silent_lately() && !watched.heard.left)
     }
 
     /// Times that this node asked all others about one that did not answer it.
-    #[must_use]
     pub const fn doubts(&self) -> u64 {
         self.doubts
     }

@@ -199,24 +199,20 @@ impl Gossip {
     }
 
     /// Where it listens, with the port that was free when 0 was asked for.
-    #[must_use]
     pub const fn listening(&self) -> SocketAddr {
         self.listening
     }
 
     /// What the others are told.
-    #[must_use]
     pub const fn advertised(&self) -> SocketAddr {
         self.advertised
     }
 
-    #[must_use]
     pub fn figures(&self) -> GossipFigures {
         self.counters.snapshot()
     }
 
     /// The live counters, for a reader that outlives this value.
-    #[must_use]
     pub fn counters(&self) -> Arc<GossipCounters> {
         Arc::clone(&self.counters)
     }

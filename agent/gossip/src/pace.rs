@@ -25,7 +25,6 @@ pub struct Pace {
 }
 
 impl Pace {
-    #[must_use]
     pub const fn new(quiet: u32) -> Self {
         Self { quiet, is_large: false, since_news: 0, since_doubt: 0, since_rest: u32::MAX }
     }
@@ -49,19 +48,16 @@ impl Pace {
         (self.since_news, self.since_doubt) = (0, 0);
     }
 
-    #[must_use]
     pub const fn rests(&self) -> bool {
         self.is_large && self.since_news >= RESTS_AFTER * self.quiet
     }
 
     /// A heartbeat that rises now says little of whether its node still lives.
-    #[must_use]
     pub const fn are_heartbeats_old(&self) -> bool {
         self.since_rest < OLD_HEARTBEATS * self.quiet
     }
 
     /// Handshakes that are left out after each one that is begun.
-    #[must_use]
     pub const fn left_out(&self) -> u64 {
         if self.rests() {
             8

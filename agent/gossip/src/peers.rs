@@ -72,7 +72,6 @@ struct Reading<'a> {
 
 impl View {
     /// `random` makes the numbers that answers to this node must bear.
-    #[must_use]
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
         let subject = Subject { node: me.clone(), generation: my_generation };
         Self {
@@ -132,7 +131,6 @@ impl View {
     }
 
     /// All peers that have not left, in order of their ids.
-    #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
         let staying = self.known.iter().filter(|(_, known)| !known.left);
         staying.map(|(node, known)| Peer { alive: self.detector.is_alive(node), ..known.peer.clone() }).collect()

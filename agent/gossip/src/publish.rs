@@ -50,7 +50,6 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<String, TooLong> {
 
 /// The values of the `streams/` keys, `None` for one without streams, and how many streams found no room for all of them. Every
 /// stream comes before any of their legs, and those owned first, since the other nodes look for them here.
-#[must_use]
 pub fn encode_streams(streams: &[StreamReport]) -> ([Option<String>; STREAM_SHARDS as usize], usize) {
     let mut sorted: Vec<&StreamReport> = streams.iter().collect();
     sorted.sort_by(|a, b| (!a.owned, &a.name).cmp(&(!b.owned, &b.name)));

@@ -13,7 +13,6 @@ pub struct ReplayWindow(BTreeSet<u64>);
 
 impl ReplayWindow {
     /// The first counter is accepted whatever it is.
-    #[must_use]
     pub fn starting_with(counter: u64) -> Self {
         Self([counter].into())
     }

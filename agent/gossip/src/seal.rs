@@ -60,13 +60,11 @@ pub struct Part {
 
 impl Part {
     /// Whether the datagram is no part of any message of gossip, but a [`super::probe::Probe`].
-    #[must_use]
     pub const fn is_probe(&self) -> bool {
         self.count == 0
     }
 
     /// The counter of the message's first part, which names the message. `None` when the numbers contradict each other.
-    #[must_use]
     pub fn message(&self) -> Option<u64> {
         if self.index >= self.count {
             return None;
@@ -101,7 +99,6 @@ impl Sealer {
     }
 
     /// Bytes of body that fit into one datagram.
-    #[must_use]
     pub fn max_body(&self) -> usize {
         MAX_DATAGRAM - CLEAR - NONCE - self.sender.len() - 8 - TAG
     }

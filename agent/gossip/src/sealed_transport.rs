@@ -48,7 +48,6 @@ pub struct Outlet {
 }
 
 impl Outlet {
-    #[must_use]
     pub fn new(socket: UdpSocket, sealer: Sealer, counters: Arc<GossipCounters>) -> Self {
         Self { socket: Arc::new(socket), sealer, counters, datagram: Vec::new() }
     }
@@ -120,7 +119,6 @@ pub struct SealedSocket {
 
 impl SealedSocket {
     /// `probes` gets what others ask and answer; what finds no room there is as good as lost on the way.
-    #[must_use]
     pub fn new(out: Outlet, me: Sender, opener: Opener, codec: Codec, probes: mpsc::Sender<Received>) -> Self {
         // One byte more than is ever sent tells an oversize datagram from one of full size.
         let inbound = vec![0; MAX_DATAGRAM + 1].into();

@@ -68,7 +68,6 @@ pub struct Silence<A> {
 
 impl<A> Silence<A> {
     /// `quiet_at`: looks without a sign of life after which it is asked.
-    #[must_use]
     pub const fn new(quiet_at: u32) -> Self {
         Self {
             quiet_at,
@@ -84,13 +83,11 @@ impl<A> Silence<A> {
     }
 
     /// It was heard, and is not silent now.
-    #[must_use]
     pub const fn alive(&self) -> bool {
         self.since.is_some() && !self.silent
     }
 
     /// Fell silent lately: whoever keeps time over it wants to look more often.
-    #[must_use]
     pub fn silent_lately(&self) -> bool {
         self.silent && self.since.is_some_and(|since| since < LONG)
     }
@@ -131,13 +128,11 @@ impl<A> Silence<A> {
     }
 
     /// It is being asked, and not silent yet.
-    #[must_use]
     pub const fn is_asked(&self) -> bool {
         self.asked_for.is_some() && !self.silent
     }
 
     /// It is being asked, or silent.
-    #[must_use]
     pub const fn is_in_question(&self) -> bool {
         self.asked_for.is_some()
     }

@@ -119,7 +119,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// For programs.
-    #[must_use]
     pub fn stream_views(&self) -> Vec<StreamView> {
         self.streams_with_silent(false)
     }
@@ -133,7 +132,6 @@ impl Snapshot {
     }
 
     /// What is shown until the event loop has looked for the first time.
-    #[must_use]
     pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> Self {
         Self {
             node: MemberView {
@@ -282,12 +280,10 @@ impl HttpServer {
     }
 
     /// Where it listens; the port is a real one when `listen` asked for port 0.
-    #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    #[must_use]
     pub const fn tls_address(&self) -> Option<SocketAddr> {
         self.tls_address
     }

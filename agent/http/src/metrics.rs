@@ -32,7 +32,6 @@ impl Metrics {
     }
 
     /// The text of `/metrics`.
-    #[must_use]
     pub fn render(&self, snapshot: &Snapshot) -> String {
         let mut samples = of_snapshot(snapshot);
         for collector in self.collectors.lock().unwrap_or_else(PoisonError::into_inner).iter() {

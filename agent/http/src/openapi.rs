@@ -19,7 +19,6 @@ pub(super) const SCHEMAS: &str = "/components/schemas";
 pub(super) const PATH_NAME: &str = r"^([A-Za-z0-9_-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.\.[A-Za-z0-9._~-]+)(/([A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.[A-Za-z0-9_~-][A-Za-z0-9._~-]*|\.\.[A-Za-z0-9._~-]+))*$";
 
 /// The document of this agent's HTTP API.
-#[must_use]
 pub fn document() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.meta_schema = None;

@@ -30,7 +30,6 @@ Any status of 400 and above has a problem (RFC 9457), whose `detail` says what t
 ";
 
 /// Every address with what it takes and answers, then the types, each once.
-#[must_use]
 pub fn page(document: &Value) -> String {
     let mut page = Page { schemas: &document["components"]["schemas"], text: String::new(), named: BTreeSet::new() };
     page.text

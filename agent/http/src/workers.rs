@@ -109,7 +109,6 @@ impl Spoken {
 }
 
 impl WorkerRecords {
-    #[must_use]
     pub fn new(
         redis: Option<RecordsInRedis>,
         fleet: watch::Receiver<Arc<Snapshot>>,
@@ -142,7 +141,6 @@ impl WorkerRecords {
     }
 
     /// What workers told this agent.
-    #[must_use]
     pub fn here(&self) -> WorkersView {
         self.0.here()
     }

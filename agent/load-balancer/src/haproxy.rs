@@ -142,18 +142,15 @@ impl AgentCheck {
         });
     }
 
-    #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.local
     }
 
     /// Where a balancer shows streams, as the last that said so has it.
-    #[must_use]
     pub fn shown(&self) -> watch::Receiver<Option<Shown>> {
         self.responder.shown.subscribe()
     }
 
-    #[must_use]
     pub fn counters(&self) -> AgentCheckCounters {
         *self.responder.counters.borrow()
     }

@@ -46,13 +46,11 @@ impl Faults {
     }
 
     /// Why this instance is not ended.
-    #[must_use]
     pub(super) fn keeps(&self, instance: &InstanceId) -> Option<&String> {
         let meant = self.refuse_end_of.as_ref().is_none_or(|kept| kept == instance);
         self.refuse_end.as_ref().filter(|_| meant)
     }
 
-    #[must_use]
     pub(super) fn delay(&self) -> Duration {
         Duration::from_millis(self.answer_after_ms.min(60_000))
     }

@@ -48,7 +48,6 @@ pub struct PathsByFile {
 
 impl PathsByFile {
     /// `file` is MediaMTX's, and the agent writes it.
-    #[must_use]
     pub const fn new(file: PathBuf, program: String) -> Self {
         Self { file, program, in_vain: None }
     }

@@ -52,7 +52,6 @@ pub struct Pulls {
 impl Pulls {
     /// Looks at MediaMTX until it answers, and says what is there; touches nothing before the first orders. `by_file`: where
     /// the agent writes MediaMTX's file.
-    #[must_use]
     pub fn start(mediamtx: Arc<MediaMtx>, by_file: Option<PathsByFile>) -> (Self, mpsc::Receiver<Event>) {
         let (orders, wanted) = watch::channel(None);
         let (events, seen) = mpsc::channel(4);
@@ -66,7 +65,6 @@ impl Pulls {
     }
 
     /// What is ordered, as it changes.
-    #[must_use]
     pub fn orders(&self) -> watch::Receiver<Option<PullOrders>> {
         self.orders.subscribe()
     }
@@ -92,7 +90,6 @@ impl Pulls {
 }
 
 /// Name and settings of a pulled camera's path, a JSON object.
-#[must_use]
 pub fn camera_path(camera: &Camera) -> (String, String) {
     (camera.name.to_string(), camera.path_settings(&format!("{MARK}{} {}", camera.hash, camera.rest)).to_string())
 }

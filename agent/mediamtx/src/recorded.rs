@@ -31,7 +31,6 @@ pub struct Deletable(BTreeMap<String, bool>);
 impl Deletable {
     /// A path of the stream's own name comes first, as for MediaMTX. Which of several regular expressions fits is not worked out: all
     /// have to allow it.
-    #[must_use]
     pub fn has(&self, stream: &StreamName) -> bool {
         let mut general =
             self.0.iter().filter(|(name, _)| is_of_any_name(name)).map(|(_, is_ours)| *is_ours).peekable();

@@ -36,7 +36,6 @@ struct Wanted {
 
 impl RemovedPaths {
     /// `gone` is what the file holds. Nothing is touched before the first list.
-    #[must_use]
     pub fn start(mediamtx: Arc<MediaMtx>, file: StateFile<Configurations>, gone: Configurations) -> Self {
         let (wanted, list) = watch::channel(None);
         let paths = Paths { mediamtx, file, gone, done: BTreeSet::new(), checked: 0 };

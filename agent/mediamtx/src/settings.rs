@@ -62,13 +62,11 @@ impl MediaMtxSection {
     }
 
     /// `host:port` at which other nodes and workers read, given `node.advertise`.
-    #[must_use]
     pub fn advertised_rtsp(&self, advertise: &str) -> String {
         host_port(advertise, self.advertise_rtsp_port)
     }
 
     /// The port that it listens on.
-    #[must_use]
     pub fn rtsp_port(&self) -> u16 {
         port_of(&self.rtsp)
     }

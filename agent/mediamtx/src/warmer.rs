@@ -44,7 +44,6 @@ pub struct Warmer {
 }
 
 impl Warmer {
-    #[must_use]
     pub fn new(settings: WarmerSettings) -> Self {
         Self { settings, kept: HashMap::new(), opening: Arc::new(Semaphore::new(OPENING_AT_ONCE)) }
     }

@@ -142,7 +142,6 @@ impl Cameras {
     }
 
     /// For gossip.
-    #[must_use]
     pub fn report(&self) -> CamerasReport {
         let none = PullsReport::default();
         let paths = self.paths.as_deref().unwrap_or(&none);

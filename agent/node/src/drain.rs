@@ -74,7 +74,6 @@ impl OwnDrain {
         }
     }
 
-    #[must_use]
     pub fn saved(&self) -> Option<Saved> {
         match (&self.drain, self.state, &self.last_record) {
             (Some(drain), _, _) => Some(Saved::Draining(Box::new(drain.lasting()))),
@@ -83,7 +82,6 @@ impl OwnDrain {
         }
     }
 
-    #[must_use]
     pub fn report(&self) -> Option<DrainReport> {
         self.drain.as_ref().map(Drain::report)
     }
@@ -136,7 +134,6 @@ impl OwnDrain {
     }
 
     /// The drain under way, or the last one since the agent started.
-    #[must_use]
     pub fn view(&self, now: Mono) -> Option<DrainView> {
         if let Some(drain) = &self.drain {
             return Some(drain.view(now));

@@ -53,7 +53,6 @@ pub struct Camera {
 
 impl Camera {
     /// The URL as MediaMTX takes it, with the credentials. Never to be logged.
-    #[must_use]
     pub fn source(&self) -> String {
         let mut url = self.url.clone();
         if let Some(Credentials { user, password }) = &self.credentials {
@@ -65,41 +64,34 @@ impl Camera {
     }
 
     /// Without credentials.
-    #[must_use]
     pub const fn url(&self) -> &Url {
         &self.url
     }
 
-    #[must_use]
     pub const fn credentials(&self) -> Option<&Credentials> {
         self.credentials.as_ref()
     }
 
     /// The same login at the same device.
-    #[must_use]
     pub fn logs_in_like(&self, other: &Self) -> bool {
         self.login.is_some() && self.login == other.login
     }
 
     /// Host and port: what counts wrong logins.
-    #[must_use]
     pub fn device(&self) -> (Option<&str>, u16) {
         let usual = if self.url.scheme() == "rtsps" { 322 } else { 554 };
         (self.url.host_str(), self.url.port().unwrap_or(usual))
     }
 
     /// All else is the same.
-    #[must_use]
     pub fn differs_in_login_alone(&self, other: &Self) -> bool {
         self.login != other.login && self.rest == other.rest
     }
 
-    #[must_use]
     pub fn takes_udp(&self) -> bool {
         self.transport == "udp"
     }
 
-    #[must_use]
     pub fn fingerprint(&self) -> Option<&str> {
         self.fingerprint.as_deref()
     }
@@ -111,7 +103,6 @@ impl Camera {
     }
 
     /// The settings of its path, as `/v3/config/paths/add` takes them. `mark` says that an agent added it.
-    #[must_use]
     pub fn path_settings(&self, mark: &str) -> serde_json::Value {
         let mut settings = serde_json::json!({
             "source": self.source(),
@@ -166,7 +157,6 @@ pub struct Inventory {
 pub type CameraFields = BTreeMap<String, String>;
 
 /// No inventory may hold so much.
-#[must_use]
 pub fn is_too_much(fields: &CameraFields) -> bool {
     let bytes: usize = fields.iter().map(|(name, json)| name.len() + json.len()).sum();
     fields.len() > MOST_CAMERAS || bytes > LONGEST_INVENTORY
@@ -266,13 +256,11 @@ impl Inventory {
     }
 
     /// Whether what it says of this camera could not be read: one that is pulled already stays as it is.
-    #[must_use]
     pub fn is_unread(&self, name: &StreamName) -> bool {
         self.wrong.contains(name) || (self.has_nameless && !self.cameras.contains_key(name))
     }
 
     /// The keys of a camera.
-    #[must_use]
     pub fn reference() -> Reference {
         section::reference(|root| root.tables("camera").iter().for_each(|section| _ = camera(section)))
     }

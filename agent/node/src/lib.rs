@@ -100,7 +100,6 @@ macro_rules! view {
 impl Node {
     /// `saved` is what [`Effect::Persist`] wrote last; a drain in it goes on, a drained node stays out of service.
     /// What cannot be read is as if it were not there (the caller has said so).
-    #[must_use]
     pub fn start(mut settings: NodeSettings, saved: Option<Saved>, now: Now) -> (Self, Vec<Effect>) {
         let mut node = Self {
             started: now.mono,
@@ -436,13 +435,11 @@ impl Node {
     }
 
     /// Whether this node is the orchestrator of its role now.
-    #[must_use]
     pub fn acts(&self, now: Mono) -> bool {
         self.sizing.acts(now)
     }
 
     /// When the node wants the next [`Event::Tick`] at the latest; `None`: at its usual pace.
-    #[must_use]
     pub fn wake(&self) -> Option<Mono> {
         let parts = [self.sizing.election.wake(), self.sizing.next_decision(), self.publishing.wake()];
         parts.into_iter().flatten().min()

@@ -29,19 +29,16 @@ pub struct OwnMachine {
 
 impl OwnMachine {
     /// Its cloud says itself what it means to do with it.
-    #[must_use]
     pub const fn is_told(&self) -> bool {
         self.is_in_standby.is_some()
     }
 
     /// It ends soon, whatever the fleet wants.
-    #[must_use]
     pub const fn is_leaving(&self) -> bool {
         self.lifecycle.farewell().is_some()
     }
 
     /// Why it is to go, while there is time to wait until enough others serve.
-    #[must_use]
     pub fn makes_way(&self, wall: UnixMillis) -> Option<String> {
         let farewell = self.lifecycle.farewell().filter(|farewell| !farewell.by_group)?;
         farewell.by.is_none_or(|by| by.since(wall) > PRESSING).then(|| farewell.why.clone())
@@ -66,7 +63,6 @@ impl OwnMachine {
 
     /// `usual`: what becomes of it where the cloud has no wish of its own. `is_sized`: an orchestrator has another launched where
     /// the load asks for it.
-    #[must_use]
     pub fn when_drained(&self, usual: WhenDrained, is_sized: bool) -> WhenDrained {
         match self.lifecycle.farewell() {
             Some(farewell) if farewell.by_group => WhenDrained::Stays,
@@ -91,13 +87,11 @@ impl OwnMachine {
 
 impl Node {
     /// The others' machines, of those that are heard.
-    #[must_use]
     pub fn live_instances(&self) -> BTreeSet<InstanceId> {
         self.fleet.others_alive().filter_map(Member::instance).cloned().collect()
     }
 
     /// Machines that other orchestrators had ended, also dead ones, but for those whose agents may live.
-    #[must_use]
     pub fn replaced_instances(&self) -> BTreeSet<InstanceId> {
         let may_live = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
         let spoken_for: BTreeSet<_> = may_live.filter_map(Member::instance).collect();
@@ -108,7 +102,6 @@ impl Node {
 
     /// Of a node that is ill in a way that no check of its port shows: whether newcomers are to come here all the same, since no other
     /// is well. `None`: it is not ill so.
-    #[must_use]
     pub fn is_needed_though_ill(&self) -> Option<bool> {
         let is_unseen = self.health.report.ills.iter().any(|ill| matches!(ill, Ill::Streams | Ill::Disk));
         is_unseen.then(|| self.fleet.others_serving(self.settings.facts.role).next().is_none())

@@ -63,7 +63,6 @@ pub struct Carried {
 }
 
 impl Server {
-    #[must_use]
     pub fn new(now: Mono) -> Self {
         Self { ill_since: Some(now), ..Self::default() }
     }
@@ -143,14 +142,12 @@ impl Server {
         }
     }
 
-    #[must_use]
     pub fn stream(&self, name: &StreamName) -> Option<&StreamReport> {
         let at = self.streams.binary_search_by(|report| report.name.cmp(name)).ok()?;
         Some(&self.streams[at])
     }
 
     /// Where its own RTSP port is to be asked whether it serves: another one than is `configured` where it speaks TLS only.
-    #[must_use]
     pub fn rtsp_at(&self, configured: &str) -> String {
         match (configured.rsplit_once(':'), self.own_file.tls_only_at) {
             (Some((host, _)), Some(port)) => format!("{host}:{port}"),
@@ -158,36 +155,30 @@ impl Server {
         }
     }
 
-    #[must_use]
     pub fn path(&self, name: &str) -> Option<&PathSample> {
         let at = self.paths.binary_search_by(|path| path.name.as_str().cmp(name)).ok()?;
         Some(&self.paths[at])
     }
 
-    #[must_use]
     pub fn has_path(&self, stream: &StreamName) -> bool {
         self.path(stream.as_str()).is_some()
     }
 
     /// Of MediaMTX, which wait until nobody is connected.
-    #[must_use]
     pub fn waiting_settings(&self) -> u32 {
         u32::try_from(self.own_file.word.waiting.len()).unwrap_or(u32::MAX)
     }
 
     /// Whether this setting of MediaMTX is one of them.
-    #[must_use]
     pub fn waits_for(&self, setting: &str) -> bool {
         self.own_file.word.waiting.iter().any(|waiting| waiting == setting)
     }
 
     /// By its own file it connects to this path's source only while somebody reads it.
-    #[must_use]
     pub fn is_on_demand(&self, path: &str) -> bool {
         self.own_file.on_demand.iter().any(|on_demand| on_demand == path)
     }
 
-    #[must_use]
     pub fn flows(&self) -> bool {
         self.streams.iter().any(|stream| stream.flowing)
     }
@@ -206,7 +197,6 @@ impl Server {
     }
 
     /// Streams that come from their cameras here.
-    #[must_use]
     pub fn cameras(&self) -> Vec<ObservedCamera> {
         self.paths.iter().filter_map(|path| self.camera(path)).collect()
     }

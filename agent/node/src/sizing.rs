@@ -132,13 +132,11 @@ impl Sizing {
     }
 
     /// Whether the fleet has machines of a role launched by itself.
-    #[must_use]
     pub fn grows(&self, role: Role) -> bool {
         self.orchestrator.is_some() && !self.is_dry() && self.controls.paused(role).is_none()
     }
 
     /// Whether this node is the orchestrator of its role now.
-    #[must_use]
     pub fn acts(&self, now: Mono) -> bool {
         matches!(self.election.duty(now), Duty::Acting { .. })
     }

@@ -103,7 +103,6 @@ impl Verdict {
         }
     }
 
-    #[must_use]
     pub fn view(&self, view: View<'_>, cluster: &str) -> HealthView {
         let problems = problems(self.known.values().filter(|known| known.told), view);
         let is_settled = self.looked.is_some_and(|looked| looked.since(view.started) >= SETTLED_AFTER);
@@ -197,7 +196,6 @@ fn how_many(problems: &[Problem]) -> String {
 }
 
 /// What `/v1/health` says before the first look.
-#[must_use]
 pub fn starting(cluster: &str, node: &NodeId, at: UnixMillis) -> HealthView {
     HealthView {
         schema: SCHEMA,

@@ -24,36 +24,30 @@ pub struct View<'a> {
 }
 
 impl View<'_> {
-    #[must_use]
     pub fn uptime(&self) -> Duration {
         self.now.mono.since(self.started)
     }
 
-    #[must_use]
     pub fn is_me(&self, member: &Member) -> bool {
         member.peer.node == self.settings.id
     }
 
-    #[must_use]
     pub const fn role(&self) -> Role {
         self.settings.facts.role
     }
 
     /// Hears none of several others, of which some should be there: it is this node that is away, and what it does not see is not
     /// missing.
-    #[must_use]
     pub fn is_cut_off(&self) -> bool {
         !self.fleet.hears_somebody() && self.fleet.others().any(|member| !member.has_left())
     }
 
     /// Bytes free on the recordings' disk, when they are too few for anything new.
-    #[must_use]
     pub fn too_little_disk(&self) -> Option<u64> {
         self.server.machine.disk_free.filter(|free| *free < self.settings.min_disk_free)
     }
 
     /// The same in words.
-    #[must_use]
     pub fn full_disk(&self) -> Option<String> {
         let gib = |bytes: u64| format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30));
         let (free, folder) = (self.too_little_disk()?, self.settings.recording_dir.as_ref()?);
@@ -61,7 +55,6 @@ impl View<'_> {
     }
 
     /// Nodes of a role that can take over from this one.
-    #[must_use]
     pub fn candidates(&self, role: Role) -> Vec<Successor> {
         let candidate = |member: &Member| {
             let facts = member.peer.facts.as_ref()?;

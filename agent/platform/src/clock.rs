@@ -12,18 +12,15 @@ pub struct Clock {
 }
 
 impl Clock {
-    #[must_use]
     pub fn start() -> Self {
         Self { started: Instant::now() }
     }
 
-    #[must_use]
     pub fn mono(&self) -> Mono {
         Mono(self.started.elapsed())
     }
 
     /// Wall time; 0 on a machine whose clock is before 1970.
-    #[must_use]
     pub fn wall() -> UnixMillis {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         UnixMillis(since_epoch.as_millis() as u64)

@@ -11,23 +11,19 @@ pub struct Metric {
 
 impl Metric {
     /// A figure that goes up and down.
-    #[must_use]
     pub const fn gauge(name: &'static str, help: &'static str) -> Self {
         Self { name, help, counts: false }
     }
 
     /// A figure that only grows while the process lives.
-    #[must_use]
     pub const fn counter(name: &'static str, help: &'static str) -> Self {
         Self { name, help, counts: true }
     }
 
-    #[must_use]
     pub const fn sample(&'static self, value: f64) -> Sample {
         Sample { metric: self, labels: Vec::new(), value }
     }
 
-    #[must_use]
     pub fn labelled(&'static self, labels: &[(&'static str, &str)], value: f64) -> Sample {
         let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         Sample { metric: self, labels, value }

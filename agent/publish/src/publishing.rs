@@ -57,7 +57,6 @@ pub struct Publishing {
 }
 
 impl Publishing {
-    #[must_use]
     pub fn new(settings: PublishSettings) -> Arc<Self> {
         let (load, cameras, sums) = Default::default();
         Arc::new(Self { settings, began: Instant::now(), load, cameras, sums })
@@ -84,7 +83,6 @@ impl Publishing {
         self.sums().refused += 1;
     }
 
-    #[must_use]
     pub fn status(&self) -> Status {
         let cameras = lock(&self.cameras).keys().cloned().collect();
         Status { cameras, ..*self.sums() }

@@ -236,12 +236,10 @@ impl RegistryHandle {
     }
 
     /// For who wants to see them.
-    #[must_use]
     pub fn worker_records(&self) -> RecordsInRedis {
         self.workers.clone()
     }
 
-    #[must_use]
     pub fn stats(&self) -> &Arc<RegistryStats> {
         &self.stats
     }

@@ -34,7 +34,6 @@ pub struct RegistryStats {
 
 impl RegistryStats {
     /// Why Redis is away, or that it is slow.
-    #[must_use]
     pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
         let stats = Arc::clone(self);
         Box::new(move || {
@@ -57,7 +56,6 @@ impl RegistryStats {
     }
 
     /// For `/metrics`.
-    #[must_use]
     pub fn collector(self: &Arc<Self>) -> Collector {
         let stats = Arc::clone(self);
         Box::new(move || {

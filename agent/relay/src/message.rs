@@ -27,19 +27,16 @@ pub struct MessageReader<R> {
 }
 
 impl<R: AsyncRead + Unpin> MessageReader<R> {
-    #[must_use]
     pub fn new(from: R) -> Self {
         MessageReader { from, buffer: BytesMut::with_capacity(16 * 1024) }
     }
 
     /// Of a connection whose first bytes were read already.
-    #[must_use]
     pub fn after(read: BytesMut, from: R) -> Self {
         MessageReader { from, buffer: read }
     }
 
     /// What was read of the next message.
-    #[must_use]
     pub fn read(&self) -> &[u8] {
         &self.buffer
     }
@@ -126,7 +123,6 @@ impl<B> Headers for Response<B> {
 
 /// The two channels of `Transport: RTP/AVP/TCP;unicast;interleaved=0-1`. `None` when it is not over TCP; without
 /// `interleaved` (then the server chooses) the inner value is `None`.
-#[must_use]
 pub fn interleaved(transport: &str) -> Option<Option<(u8, u8)>> {
     // Several may be offered; the first over TCP is taken.
     let offer = transport.split(',').map(str::trim).find(|offer| offer.starts_with("RTP/AVP/TCP"))?;

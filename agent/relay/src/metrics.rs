@@ -24,7 +24,6 @@ const FIGURES: [Figure; 5] = [
 const READERS: &str = "# HELP mtxfleet_relay_readers Readers connected now.\n# TYPE mtxfleet_relay_readers gauge\n";
 
 /// What a relay without streams shows, for the reference.
-#[must_use]
 pub fn empty() -> String {
     page(&Totals::default(), &[], &Metrics::default())
 }

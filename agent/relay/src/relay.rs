@@ -44,7 +44,6 @@ pub struct RelayConfig {
 
 impl RelayConfig {
     /// 10 s of lingering, 64 streams, 256 connections, no page of figures.
-    #[must_use]
     pub fn new(listen: SocketAddr, upstream: StreamConfig, worker_prefix: impl Into<String>) -> Self {
         Self {
             listen,
@@ -125,19 +124,16 @@ impl Relay {
     }
 
     /// Where it listens.
-    #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Where the figures are.
-    #[must_use]
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics.as_ref().map(MetricsListener::address)
     }
 
     /// Streams that are open, by name.
-    #[must_use]
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
@@ -190,7 +186,6 @@ async fn refuse(mut socket: TcpStream) {
 }
 
 /// `relay-1.site~cam1`: one worker for each stream. Worker ids have no slash.
-#[must_use]
 pub fn worker(prefix: &str, stream: &StreamName) -> String {
     let all = format!("{prefix}.{}", stream.as_str().replace('/', "~"));
     all.chars().take(LONGEST_WORKER).collect()

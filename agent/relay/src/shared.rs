@@ -44,7 +44,6 @@ pub struct Joined(Lease);
 
 impl Joined {
     /// Tracks that its readers get.
-    #[must_use]
     pub fn tracks(&self) -> usize {
         self.0.channel.tracks.len()
     }
@@ -62,7 +61,6 @@ pub struct Viewer {
 }
 
 impl Shared {
-    #[must_use]
     pub fn new(config: SharedConfig) -> Self {
         let SharedConfig { upstream, linger, max_streams, successor } = config;
         let settings = StreamsSettings { upstream, linger, max_streams, latest: None, waits: true };
@@ -109,19 +107,16 @@ impl Shared {
     }
 
     /// Streams that are open, by name.
-    #[must_use]
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
 
     /// Since the start.
-    #[must_use]
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }
 
     /// For Prometheus: the same figures as `mtxfleet relay` has.
-    #[must_use]
     pub fn metrics(&self) -> String {
         self.streams.metrics()
     }

@@ -53,7 +53,6 @@ pub struct ReaderPermit(OwnedSemaphorePermit);
 
 impl Source {
     /// Nothing is opened before a connection comes. Needs a tokio runtime only then.
-    #[must_use]
     pub fn new(config: SourceConfig, find: Box<Find>) -> Self {
         let places = Arc::new(Semaphore::new(config.max_streams.min(Semaphore::MAX_PERMITS)));
         let SourceConfig { node, credentials, entrance, max_streams } = config;
@@ -75,7 +74,6 @@ impl Source {
     }
 
     /// `None` when as many connections as are allowed are served.
-    #[must_use]
     pub fn place(&self) -> Option<ReaderPermit> {
         Arc::clone(&self.places).try_acquire_owned().ok().map(ReaderPermit)
     }
@@ -86,19 +84,16 @@ impl Source {
     }
 
     /// Whether somebody is served, or waits for a stream to open.
-    #[must_use]
     pub fn is_in_use(&self) -> bool {
         !self.streams.tasks.is_empty()
     }
 
     /// Streams that are open, by name.
-    #[must_use]
     pub fn status(&self) -> Vec<StreamStatus> {
         self.streams.status()
     }
 
     /// Since the start.
-    #[must_use]
     pub fn totals(&self) -> Totals {
         self.streams.totals()
     }

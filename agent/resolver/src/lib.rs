@@ -176,14 +176,12 @@ impl Resolver {
     }
 
     /// Whether some stream would end with this process.
-    #[must_use]
     pub fn carries_streams(&self) -> bool {
         let Relays { now, earlier } = &*self.shared.relays();
         !self.shared.tunnels.is_empty()
             || now.iter().map(|(_, source)| source).chain(earlier).any(|source| source.is_in_use())
     }
 
-    #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.own.resolver
     }
@@ -195,18 +193,15 @@ impl Resolver {
     }
 
     /// What is relayed; `None` where nothing is.
-    #[must_use]
     pub fn relayed(&self) -> Option<Totals> {
         self.shared.source().map(|source| source.totals())
     }
 
     /// Whether MediaMTX was sent to an owner, or given its stream, since this was asked last.
-    #[must_use]
     pub fn has_sent(&self) -> bool {
         self.shared.sent.swap(false, Ordering::Relaxed)
     }
 
-    #[must_use]
     pub fn counters(&self) -> ResolverCounters {
         let holding = self.shared.held.count() as u64;
         ResolverCounters { holding, ..*self.shared.counters() }

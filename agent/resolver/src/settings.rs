@@ -44,7 +44,6 @@ impl ResolverSection {
 
 impl Distribution {
     /// For [`Resolver::relay`].
-    #[must_use]
     pub fn relayed(self) -> Option<usize> {
         (self.source == Source::Relay).then_some(self.relay_max_streams)
     }

@@ -26,7 +26,6 @@ pub fn host(text: &str) -> Result<String, String> {
 }
 
 /// `host:port`, with the brackets that IPv6 needs.
-#[must_use]
 pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -43,7 +42,6 @@ pub fn is_host_port(text: &str) -> Result<String, String> {
 }
 
 /// Every address of this machine, of the family in which others are told of it (`advertise`).
-#[must_use]
 pub fn listen_for(advertise: Option<&str>, port: u16) -> String {
     let is_ipv6 = advertise.is_some_and(|advertise| advertise.parse::<Ipv6Addr>().is_ok());
     format!("{}:{port}", if is_ipv6 { "[::]" } else { "0.0.0.0" })

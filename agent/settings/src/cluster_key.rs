@@ -47,51 +47,43 @@ impl ClusterKey {
         Ok(Self(bytes))
     }
 
-    #[must_use]
     pub const fn bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
     /// Password of [`FLEET_USER`]: the first 32 hexadecimal digits of HMAC-SHA256 (RFC 2104) over a label, so that it
     /// changes with the key and does not give it away.
-    #[must_use]
     pub fn fleet_password(&self) -> String {
         self.derived::<16>(&[FLEET_PASSWORD_LABEL])
     }
 
     /// What agents show each other over HTTP, derived in the same way: 64 hexadecimal digits.
-    #[must_use]
     pub fn agent_token(&self) -> String {
         self.derived::<32>(&[AGENT_TOKEN_LABEL])
     }
 
     /// The first 16 hexadecimal digits of HMAC-SHA256 over a label and `what`: nobody without the key can try passwords
     /// on it.
-    #[must_use]
     pub fn inventory_hash(&self, what: &[u8]) -> String {
         self.derived::<8>(&[INVENTORY_LABEL, what])
     }
 
     /// Of the certificate that agents show through TLS.
-    #[must_use]
     pub fn agent_seed(&self) -> [u8; 32] {
         self.mac(&[AGENT_TLS_LABEL])
     }
 
     /// Of MediaMTX's. It is open to the world, and whoever breaks into it is not to pass for an agent.
-    #[must_use]
     pub fn server_seed(&self) -> [u8; 32] {
         self.mac(&[SERVER_TLS_LABEL])
     }
 
     /// With which the fleet's settings go from agent to agent.
-    #[must_use]
     pub fn settings_key(&self) -> [u8; 32] {
         self.mac(&[SETTINGS_LABEL])
     }
 
     /// Tells whether settings on a disk are this fleet's.
-    #[must_use]
     pub fn settings_tag(&self, known: u64) -> String {
         self.derived::<16>(&[SETTINGS_TAG_LABEL, &known.to_be_bytes()])
     }
@@ -107,7 +99,6 @@ impl ClusterKey {
         mac.finalize().into_bytes().into()
     }
 
-    #[must_use]
     pub fn fleet_credentials(&self) -> Credentials {
         Credentials { user: FLEET_USER.to_owned(), password: self.fleet_password() }
     }

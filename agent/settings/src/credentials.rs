@@ -10,7 +10,6 @@ pub struct Credentials {
 
 impl Credentials {
     /// Value of an `Authorization` header, scheme Basic (RFC 7617), for HTTP and RTSP alike.
-    #[must_use]
     pub fn basic(&self) -> String {
         format!("Basic {}", STANDARD.encode(format!("{}:{}", self.user, self.password)))
     }

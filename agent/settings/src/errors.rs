@@ -46,12 +46,10 @@ impl ConfigErrors {
         self.errors
     }
 
-    #[must_use]
     pub fn errors(&self) -> &[ConfigError] {
         &self.errors
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.errors.is_empty()
     }
@@ -67,7 +65,6 @@ impl ConfigErrors {
     }
 
     /// The first line; empty when there is none.
-    #[must_use]
     pub fn first(&self) -> String {
         self.lines().next().unwrap_or_default()
     }

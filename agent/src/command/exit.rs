@@ -24,14 +24,12 @@ pub struct Ended {
 }
 
 /// That of an error that has one of its own.
-#[must_use]
 pub fn of(error: &anyhow::Error) -> Option<Exit> {
     error.downcast_ref::<Ended>().map(|ended| ended.exit)
 }
 
 impl Exit {
     /// As an error, so that it passes through `?`.
-    #[must_use]
     pub fn with(self, text: impl Into<String>) -> anyhow::Error {
         Ended { exit: self, text: text.into() }.into()
     }

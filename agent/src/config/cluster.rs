@@ -45,7 +45,6 @@ pub enum ClusterTls {
 
 impl Cluster {
     /// As gossip takes them: seal with the first, open with any.
-    #[must_use]
     pub fn keys(&self) -> Vec<[u8; 32]> {
         std::iter::once(self.key).chain(self.next_key).map(|key| *key.bytes()).collect()
     }
@@ -55,7 +54,6 @@ impl Cluster {
         std::iter::once(&self.key).chain(&self.next_key)
     }
 
-    #[must_use]
     pub const fn minimum(&self, role: Role) -> u32 {
         match role {
             Role::Ingestion => self.min_ingestion,

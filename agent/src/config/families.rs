@@ -6,7 +6,6 @@ use super::Config;
 
 impl Config {
     /// Each pair in words. `gossip`: what this node's name leads to, where that was looked up.
-    #[must_use]
     pub fn mixed_families(&self, gossip: Option<IpAddr>) -> Vec<String> {
         let gossip = gossip.or_else(|| host(&self.gossip.advertise));
         let http = self.http.advertise.host_str().and_then(|host| host.trim_matches(['[', ']']).parse().ok());

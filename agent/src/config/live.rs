@@ -96,7 +96,6 @@ pub struct Changes {
 
 impl Changes {
     /// Whether the agent may start anew for what it could not take.
-    #[must_use]
     pub fn can_start_anew(&self) -> bool {
         !self.at_a_start.iter().any(|key| is_within(key, &NEED_A_RESTART))
     }
@@ -104,7 +103,6 @@ impl Changes {
 
 impl Config {
     /// Takes from `new` what may change while the agent runs.
-    #[must_use]
     pub fn change_to(&self, new: &Self) -> Changes {
         let mut changes = Changes { config: self.clone(), taken: Vec::new(), at_a_start: Vec::new() };
         for key in self.values.other_than(&new.values) {

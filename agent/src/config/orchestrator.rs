@@ -23,7 +23,6 @@ pub struct Policies {
 impl Policies {
     /// # Panics
     /// Never: the policies were checked when they were read.
-    #[must_use]
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
         let policy = match role {
             Role::Ingestion => &self.ingestion,

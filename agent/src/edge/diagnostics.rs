@@ -74,7 +74,6 @@ impl Diagnostics {
     }
 
     /// All that is wrong now. Waits for nothing.
-    #[must_use]
     pub fn look(&self) -> Vec<Finding> {
         let mut found = self.lasting.clone();
         found.extend(self.others.iter().flat_map(|finder| finder()));

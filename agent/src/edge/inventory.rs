@@ -25,7 +25,6 @@ const SETTLED_AFTER: Duration = Duration::from_millis(500);
 const LOOKS_AT_MOST: usize = 40;
 
 /// Reads `path` until the receiver is dropped. The file may be replaced, rewritten in place, or go for a while.
-#[must_use]
 pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryNews> {
     let (news, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
@@ -52,7 +51,6 @@ pub fn watch_file(path: PathBuf, key: ClusterKey) -> mpsc::Receiver<InventoryNew
 }
 
 /// Cameras of the fleet's settings, from the first one on that there is. Their text comes whole, and checked.
-#[must_use]
 pub fn of_settings(mut texts: watch::Receiver<Option<Arc<str>>>, key: ClusterKey) -> mpsc::Receiver<InventoryNews> {
     let (news, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
@@ -130,7 +128,6 @@ impl Reading<String> {
 }
 
 impl Reading<CameraFields> {
-    #[must_use]
     pub fn of_registry(passwords: PathBuf, key: ClusterKey) -> Self {
         Self::new(move |fields| Inventory::of_fields(fields, &passwords, &key))
     }

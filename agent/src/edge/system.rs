@@ -24,7 +24,6 @@ pub struct MachineSampler {
 
 impl MachineSampler {
     /// `recording_dir` need not exist yet: the disk that it would be on counts.
-    #[must_use]
     pub fn new(recording_dir: Option<PathBuf>) -> Self {
         let system =
             System::new().inspect_err(|error| tracing::warn!(%error, "the machine's figures are unknown here")).ok();

@@ -23,7 +23,6 @@ pub struct Systemd {
 
 impl Systemd {
     /// By the environment that it gives to a unit with `Type=notify` and `WatchdogSec=`.
-    #[must_use]
     pub fn of_environment() -> Option<Self> {
         let variable = |name| std::env::var(name).ok();
         let is_for_us = variable("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());

@@ -164,7 +164,6 @@ impl Webhooks {
     }
 
     /// For [`super::diagnostics::Diagnostics`].
-    #[must_use]
     pub fn finder(&self, node: NodeId) -> Finder {
         let all = self.clone();
         Box::new(move || {
@@ -176,7 +175,6 @@ impl Webhooks {
     }
 
     /// For [`super::http::Metrics::register_collector`].
-    #[must_use]
     pub fn collector(&self) -> Collector {
         let all = self.clone();
         Box::new(move || {

@@ -21,14 +21,12 @@ pub struct AvailabilityFile {
 }
 
 impl AvailabilityFile {
-    #[must_use]
     pub fn new(dir: &StateDir) -> Self {
         Self { path: dir.path.join("availability.json.zst"), writing: None }
     }
 
     /// What was kept. A file that cannot be read is put aside, said so, and begun anew: it is a report, and nothing
     /// that an agent must not start without.
-    #[must_use]
     pub fn load(&self) -> Option<Record> {
         let read = || -> io::Result<Record> { Ok(state_dir::state(&state_dir::content(&self.path)?)?) };
         match read() {

@@ -116,7 +116,6 @@ pub fn start_anew(last: u64) -> io::Error {
 
 /// `now`, or, where the clock was set back since the last start, one more than that start's: other nodes refuse the
 /// gossip of a generation older than one they have heard. Kept in `STATE_DIR/generation`.
-#[must_use]
 pub fn next_generation(dir: &StateDir, now: UnixMillis) -> UnixMillis {
     let path = dir.path.join("generation");
     let on_disk = std::fs::read(&path).ok().and_then(|content| state_dir::state::<u64>(&content).ok());

@@ -9,19 +9,16 @@ pub struct Table {
 }
 
 impl Table {
-    #[must_use]
     pub fn new(heading: &[&str]) -> Self {
         Self { rows: vec![heading.iter().map(|cell| (*cell).to_owned()).collect()] }
     }
 
     /// Rows that go on below a table printed before.
-    #[must_use]
     pub const fn headless() -> Self {
         Self { rows: Vec::new() }
     }
 
     /// A row for each of these, which is filled column by column.
-    #[must_use]
     pub fn of<T>(items: &[T]) -> Columns<'_, T> {
         Columns { items, table: Self { rows: vec![Vec::new(); 1 + items.len()] } }
     }
@@ -62,13 +59,11 @@ impl std::fmt::Display for Table {
 }
 
 /// A figure, or `-` where it is unknown: never a zero that nobody measured.
-#[must_use]
 pub fn known<T: std::fmt::Display>(figure: Option<T>) -> String {
     figure.map_or_else(|| "-".to_owned(), |figure| figure.to_string())
 }
 
 /// How long ago, by two machines' clocks: `4s`, `12m`, `3h`, `2d`.
-#[must_use]
 pub fn age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..60 => format!("{seconds}s"),

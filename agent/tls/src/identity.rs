@@ -51,25 +51,21 @@ impl Identity {
         }
     }
 
-    #[must_use]
     pub fn fingerprint(&self) -> String {
         super::fingerprint(&self.certificate)
     }
 
     /// For anybody.
-    #[must_use]
     pub fn certificate_pem(&self) -> String {
         pem("CERTIFICATE", &self.certificate)
     }
 
     /// The certificate and its key, for one file.
-    #[must_use]
     pub fn secret_pem(&self) -> String {
         self.certificate_pem() + &pem("PRIVATE KEY", &self.key)
     }
 
     /// A server that shows it.
-    #[must_use]
     pub fn server(&self) -> Arc<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("ring has them").with_no_client_auth();

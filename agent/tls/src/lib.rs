@@ -11,7 +11,6 @@ pub use identity::Identity;
 pub use trust::{Trusted, trusting};
 
 /// SHA-256 of a certificate in small hexadecimal digits, as MediaMTX's `sourceFingerprint` has it.
-#[must_use]
 pub fn fingerprint(der: &[u8]) -> String {
     hex(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
 }

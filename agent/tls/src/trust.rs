@@ -23,7 +23,6 @@ pub enum Trusted {
     Also(Vec<String>),
 }
 
-#[must_use]
 pub fn trusting(trusted: Trusted) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&RING)).with_safe_default_protocol_versions();
     let builder = builder.expect("ring has them").dangerous();

@@ -75,7 +75,6 @@ pub struct History {
 
 impl History {
     /// The one that holds.
-    #[must_use]
     pub fn newest(&self) -> Option<&Arc<Version>> {
         self.versions.last()
     }
@@ -127,7 +126,6 @@ impl History {
     }
 
     /// Of those that somebody else does not have, the newest first: as many as have this many bytes of text together, and one at least.
-    #[must_use]
     pub fn lacking(&self, has: &BTreeSet<SettingsId>, bytes: usize) -> Vec<Arc<Version>> {
         let mut bytes_left = bytes;
         let fits = |version: &&Arc<Version>| {
@@ -139,13 +137,11 @@ impl History {
     }
 
     /// The same at two nodes that know the same versions.
-    #[must_use]
     pub fn known(&self) -> u64 {
         let ids: Vec<&str> = self.versions.iter().map(|version| version.id.as_str()).collect();
         fnv1a(ids.join(" ").as_bytes())
     }
 
-    #[must_use]
     pub fn ids(&self) -> BTreeSet<SettingsId> {
         self.versions.iter().map(|version| version.id.clone()).collect()
     }
@@ -158,13 +154,11 @@ impl History {
         before_newest.filter(move |version| !led_on.contains(&version.id) && !settled.contains(&version.id))
     }
 
-    #[must_use]
     pub fn has(&self, id: &SettingsId) -> bool {
         self.versions.iter().any(|version| version.id == *id)
     }
 
     /// By its id, or by its number: then it is the one that led to what holds, where there are several.
-    #[must_use]
     pub fn find(&self, name: &str) -> Option<&Arc<Version>> {
         let number = name.parse::<u64>().ok();
         let of_line = self.line().find(|version| Some(version.number) == number);
@@ -185,7 +179,6 @@ impl History {
     }
 
     /// For gossip.
-    #[must_use]
     pub fn report(&self) -> SettingsReport {
         SettingsReport {
             version: self.newest().map(|newest| newest.id.clone()),
@@ -195,7 +188,6 @@ impl History {
     }
 
     /// One as it is shown, without its text.
-    #[must_use]
     pub fn view(&self, version: &Version) -> SettingsVersion {
         SettingsVersion {
             version: version.id.clone(),

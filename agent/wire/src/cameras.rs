@@ -75,13 +75,11 @@ pub enum CameraFault {
 
 impl CameraFault {
     /// Each further login with the same password may lock the camera's users out.
-    #[must_use]
     pub const fn is_about_login(self) -> bool {
         matches!(self, Self::Password | Self::Forbidden)
     }
 
     /// False where the camera was away, or had no room.
-    #[must_use]
     pub const fn has_tried_login(self) -> bool {
         !matches!(self, Self::UnknownHost | Self::Refused | Self::Unreachable | Self::Busy)
     }
@@ -134,13 +132,11 @@ pub struct Named {
 }
 
 impl Named {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
     /// Also where it is not among the first.
-    #[must_use]
     pub fn may_hold(&self, name: &StreamName) -> bool {
         self.count as usize > self.first.len() || self.first.contains(name)
     }

@@ -1,7 +1,6 @@
 use std::error::Error;
 
 /// An error as it is told: with its causes, which the text of most errors leaves out.
-#[must_use]
 pub fn with_causes(error: &dyn Error) -> String {
     let (mut text, mut source) = (error.to_string(), error.source());
     while let Some(cause) = source {

@@ -130,7 +130,6 @@ impl EventKind {
     }
 
     /// The name in the JSON's `type`, and the SSE event name.
-    #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
             Self::NodeJoined { .. } => "node.joined",

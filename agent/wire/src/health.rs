@@ -24,7 +24,6 @@ pub enum Ill {
 impl Ill {
     pub const ALL: [Self; 5] = [Self::Server, Self::Api, Self::Rtsp, Self::Streams, Self::Disk];
 
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -36,7 +35,6 @@ impl Ill {
     }
 
     /// It is MediaMTX that does not work, and starting it again may help. With any other ill, who reads here still gets frames.
-    #[must_use]
     pub const fn is_of_server(self) -> bool {
         matches!(self, Self::Server | Self::Rtsp | Self::Streams)
     }
@@ -104,7 +102,6 @@ pub struct Availability {
 
 impl Availability {
     /// 0 to 1; `None` when nobody watched.
-    #[must_use]
     pub fn ratio(&self) -> Option<f64> {
         (self.watched_seconds > 0).then(|| self.available_seconds as f64 / self.watched_seconds as f64)
     }

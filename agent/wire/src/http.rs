@@ -32,7 +32,6 @@ impl Phase {
     pub const ALL: [Self; 5] =
         [Self::PreNotification, Self::LoadBalancer, Self::WorkerMigration, Self::ViewerDraining, Self::Cleanup];
 
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::PreNotification => "pre-notification",
@@ -44,7 +43,6 @@ impl Phase {
     }
 
     /// 1 to 5.
-    #[must_use]
     pub fn number(self) -> u8 {
         self as u8 + 1
     }
@@ -157,7 +155,6 @@ pub struct Through<'a> {
 
 impl<'a> Through<'a> {
     /// Balancers that serve nobody of that stream are left out.
-    #[must_use]
     pub fn of(records: &'a [BalancerRecord], stream: Option<&StreamName>) -> Self {
         let mut through = Self::default();
         for BalancerRecord { balancer, viewers, cameras, .. } in records {
@@ -233,14 +230,12 @@ pub enum OrderedBy {
 }
 
 impl OrderedBy {
-    #[must_use]
     pub const fn is_operator(&self) -> bool {
         matches!(self, Self::Operator)
     }
 }
 
 impl DrainOrder {
-    #[must_use]
     pub fn within(&self) -> Option<Duration> {
         self.within_seconds.map(|seconds| Duration::from_secs(seconds.into()))
     }
@@ -356,7 +351,6 @@ pub struct DrainOutlook {
 
 impl DrainView {
     /// Of a drain that is in no phase: it has not begun, or is over.
-    #[must_use]
     pub const fn in_no_phase(drain: DrainId, node: NodeId, started: UnixMillis) -> Self {
         Self {
             drain,

@@ -32,7 +32,6 @@ macro_rules! id {
                 Ok(Self(text))
             }
 
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -101,7 +100,6 @@ id!(
 impl LegId {
     /// Its worker tells Redis or an agent how it fares ([`crate::WorkerRecord`]), unless it cannot: the library gives such legs
     /// UUIDs of version 8 (RFC 9562, section 5.8). Of others nobody knows.
-    #[must_use]
     pub fn has_record(&self) -> bool {
         self.0.len() == 36 && self.0.as_bytes()[14] == b'8'
     }

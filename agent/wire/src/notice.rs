@@ -142,7 +142,6 @@ pub enum WorkerReport {
 }
 
 impl WorkerReport {
-    #[must_use]
     pub const fn drain(&self) -> &DrainId {
         match self {
             Self::Acknowledged { drain, .. }
@@ -152,7 +151,6 @@ impl WorkerReport {
         }
     }
 
-    #[must_use]
     pub const fn leg(&self) -> &LegId {
         match self {
             Self::Acknowledged { leg, .. }

@@ -75,7 +75,6 @@ pub enum StandingView {
 }
 
 impl StandingView {
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Acting => "acting",
@@ -165,7 +164,6 @@ pub enum OutcomeView {
 
 impl OutcomeView {
     /// As metrics and tables call it.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Nothing => "nothing",
@@ -238,7 +236,6 @@ pub struct Control {
 
 impl Control {
     /// Whether this one is newer than `other`.
-    #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         (self.version, &self.by) > (other.version, &other.by)
     }
@@ -279,7 +276,6 @@ pub struct Renewal {
 
 impl Renewal {
     /// Whether this one is newer than `other`, or the same as it was before an agent passed it on that knows no images.
-    #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         let (own, others) = (self.old_images.is_some(), other.old_images.is_some());
         (self.version, &self.by, own) > (other.version, &other.by, others)

@@ -53,7 +53,6 @@ pub struct RecordedSpan {
 
 impl RecordedSpan {
     /// By the node's clock.
-    #[must_use]
     pub fn end(&self) -> UnixMillis {
         // A negative or absurd figure counts as an empty span.
         UnixMillis(self.start.0.saturating_add((self.seconds.max(0.0) * 1000.0) as u64))

@@ -63,7 +63,6 @@ impl Refusals {
         }
     }
 
-    #[must_use]
     pub fn often(&self, now: Mono) -> Vec<Refusal> {
         let often = self.0.iter().filter(|(_, refused)| now.since(refused.at) < LATELY && refused.times >= OFTEN);
         let told = often.take(TOLD).map(|((address, publishes, stream), Refused { how, .. })| {

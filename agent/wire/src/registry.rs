@@ -14,7 +14,6 @@ pub struct RegistryKeys {
 }
 
 impl RegistryKeys {
-    #[must_use]
     pub fn new(cluster: &ClusterName) -> Self {
         Self { prefix: format!("mtxfleet:{{{cluster}}}") }
     }
@@ -24,108 +23,91 @@ impl RegistryKeys {
     }
 
     /// A table that only orchestrators write, such as `decisions`.
-    #[must_use]
     pub fn table(&self, name: &str) -> String {
         self.key(name)
     }
 
     /// String: [`crate::SCHEMA`].
-    #[must_use]
     pub fn schema(&self) -> String {
         self.key("schema")
     }
 
     /// Hash: node id to [`NodeRecord`].
-    #[must_use]
     pub fn nodes(&self) -> String {
         self.key("nodes")
     }
 
     /// Hash: stream to [`StreamRecord`].
-    #[must_use]
     pub fn streams(&self) -> String {
         self.key("streams")
     }
 
     /// Hash: leg to [`LegRecord`].
-    #[must_use]
     pub fn legs(&self) -> String {
         self.key("legs")
     }
 
     /// Hash: [`worker_field`] to [`WorkerRecord`].
-    #[must_use]
     pub fn workers(&self) -> String {
         self.key("workers")
     }
 
     /// Hash of one worker's checkpoint of one stream: `epoch` of the claim, `holder`, `record`, a
     /// [`crate::Checkpoint`], and `written`, the epoch that wrote it.
-    #[must_use]
     pub fn checkpoint(&self, worker: &WorkerId, stream: &StreamName) -> String {
         self.key(&format!("checkpoint:{}", worker_field(worker, stream)))
     }
 
     /// String, gone after [`crate::CHECKPOINT_KEPT`]: when an agent found that Redis had lost everything, in milliseconds since
     /// 1970. A worker without a checkpoint may have had one before that.
-    #[must_use]
     pub fn emptied(&self) -> String {
         self.key("emptied")
     }
 
     /// Hash: stream to a JSON object of its camera, where `cameras.redis` is set. Written by the operator only.
-    #[must_use]
     pub fn cameras(&self) -> String {
         self.key("cameras")
     }
 
     /// Hash: node id to [`DrainSlot`], one for each drain under way. Written only by the admission scripts.
-    #[must_use]
     pub fn drains_under_way(&self) -> String {
         self.key("drains-under-way")
     }
 
     /// Capped stream, field `record`: [`DrainRecord`] of each drain that ended.
-    #[must_use]
     pub fn drain_records(&self) -> String {
         self.key("drain-records")
     }
 
     /// Hash with an expiry, gone when nobody holds it: `node`, `run`, `epoch` of a role's orchestrator. Written only by
     /// the lease script.
-    #[must_use]
     pub fn lease(&self, role: crate::Role) -> String {
         self.key(&format!("lease:{role}"))
     }
 
     /// Hash: `epoch`, `run` and `node` of the latest term of a role, and `history`, Redis's own replication id when it
     /// was given. Never expires. Writes of an orchestrator are checked against it.
-    #[must_use]
     pub fn term(&self, role: crate::Role) -> String {
         self.key(&format!("term:{role}"))
     }
 
     /// Pub/sub channel: [`crate::FleetEvent`].
-    #[must_use]
     pub fn events(&self) -> String {
         self.key("events")
     }
 
     /// Capped stream, field `event`: the same [`crate::FleetEvent`]s, for who was away.
-    #[must_use]
     pub fn event_log(&self) -> String {
         self.key("event-log")
     }
 
     /// Capped stream, field `report`: [`crate::WorkerReport`].
-    #[must_use]
     pub fn worker_reports(&self) -> String {
         self.key("worker-reports")
     }
 }
 
 /// Under which field of [`RegistryKeys::workers`] a worker's record of one stream stands: `WORKER/STREAM`.
-#[must_use]
 pub fn worker_field(worker: &WorkerId, stream: &StreamName) -> String {
     format!("{worker}/{stream}")
 }

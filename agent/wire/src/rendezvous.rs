@@ -2,7 +2,6 @@
 //! alike, and when one candidate goes, only what had chosen it moves (Thaler and Ravishankar, 1998).
 
 /// FNV-1a, 64 bit: stable between versions and machines, unlike the standard library's hasher.
-#[must_use]
 pub fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
@@ -11,7 +10,6 @@ pub fn fnv1a(bytes: &[u8]) -> u64 {
 ///
 /// `weight` is relative and above 0: a candidate of weight 2 is chosen twice as often as one of weight 1.
 /// Weighted as in Schindelhauer and Schomaker, "Weighted distributed hash tables" (2005): `-w / ln(h)`.
-#[must_use]
 pub fn rendezvous_score(key: &str, candidate: &str, weight: f64) -> f64 {
     let mixed = rendezvous_hash(fnv1a(key.as_bytes()), fnv1a(candidate.as_bytes()));
     // In (0, 1), never either end, so that the logarithm is finite and negative.
@@ -20,7 +18,6 @@ pub fn rendezvous_score(key: &str, candidate: &str, weight: f64) -> f64 {
 }
 
 /// What the score is made from, of the [`fnv1a`] of both: even over all 64 bits.
-#[must_use]
 pub const fn rendezvous_hash(key: u64, candidate: u64) -> u64 {
     let mut x = key ^ candidate.rotate_left(32);
     // The finaliser of SplitMix64: FNV alone leaves the high bits of short texts alike.

@@ -41,7 +41,6 @@ pub enum Role {
 }
 
 impl Role {
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Ingestion => "ingestion",
@@ -70,7 +69,6 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -128,7 +126,6 @@ pub struct NodeFacts {
 
 impl NodeFacts {
     /// Where other agents reach its agent.
-    #[must_use]
     pub fn agent_url(&self) -> String {
         let url = self.http.trim_end_matches('/');
         match url.strip_prefix("http://").filter(|_| self.tls.agent.is_some()) {
@@ -157,7 +154,6 @@ pub struct NodeTls {
 }
 
 impl NodeTls {
-    #[must_use]
     pub const fn is_none(&self) -> bool {
         self.agent.is_none() && self.rtsps.is_none() && !self.players
     }
@@ -303,7 +299,6 @@ pub struct StreamReport {
 
 impl StreamReport {
     /// Its node has it from its camera, and pictures come.
-    #[must_use]
     pub const fn is_delivered(&self) -> bool {
         self.owned && self.ready && self.flowing
     }
@@ -351,14 +346,12 @@ impl DrainReport {
 }
 
 /// Which of the `streams/` keys a stream is in: FNV-1a of its name, modulo [`STREAM_SHARDS`].
-#[must_use]
 pub fn stream_shard(name: &StreamName) -> u8 {
     (crate::rendezvous::fnv1a(name.as_str().as_bytes()) % u64::from(STREAM_SHARDS)) as u8
 }
 
 impl NodeFacts {
     /// Of a node that said no more than its role.
-    #[must_use]
     pub const fn of(role: Role) -> Self {
         Self {
             schema: SCHEMA,
@@ -382,19 +375,16 @@ impl NodeFacts {
 
 impl LoadReport {
     /// Of a node in service, of which nothing else is known.
-    #[must_use]
     pub fn unknown() -> Self {
         Self::default()
     }
 
     /// Its agent finds it broken: idle perhaps, but not the least loaded.
-    #[must_use]
     pub fn is_broken(&self) -> bool {
         self.health.as_ref().is_some_and(|health| !health.ills.is_empty())
     }
 
     /// Its MediaMTX answers, and its agent finds nothing wrong.
-    #[must_use]
     pub fn is_well(&self) -> bool {
         self.server == ServerHealth::Up && !self.is_broken()
     }

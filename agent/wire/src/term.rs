@@ -74,7 +74,6 @@ pub struct Terms {
 }
 
 impl Terms {
-    #[must_use]
     pub const fn of(&self, role: Role) -> Option<Token> {
         match role {
             Role::Ingestion => self.ingestion,
@@ -101,7 +100,6 @@ impl Terms {
 
     /// Whether an orchestrator with this token is obeyed by who knows these terms: not one of an older term, and not
     /// another run of the term known. (One of a later term is to be heard first.)
-    #[must_use]
     pub fn accepts(&self, role: Role, token: Token) -> bool {
         self.of(role) == Some(token)
     }

@@ -20,7 +20,6 @@ pub fn text_of(bytes: Vec<u8>) -> io::Result<String> {
 }
 
 /// The same of certificates and keys, whose remarks may be in any code.
-#[must_use]
 pub fn pem_of(bytes: Vec<u8>) -> Vec<u8> {
     text_of(bytes.clone()).map_or(bytes, String::into_bytes)
 }

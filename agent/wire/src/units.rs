@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 pub struct Bitrate(pub u64);
 
 impl Bitrate {
-    #[must_use]
     pub fn from_bytes(bytes: u64, over: std::time::Duration) -> Self {
         let seconds = over.as_secs_f64();
         if seconds <= 0.0 {
@@ -37,13 +36,11 @@ pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
     /// Time from `earlier` to `self`; zero when the clock went back in between.
-    #[must_use]
     pub fn since(self, earlier: Self) -> std::time::Duration {
         std::time::Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
     /// `2026-11-23T15:22:33.817Z` (RFC 3339), in UTC.
-    #[must_use]
     pub fn to_rfc3339(self) -> String {
         let (seconds, ms) = (self.0 / 1000, self.0 % 1000);
         let (days, of_day) = (seconds / 86_400, seconds % 86_400);
@@ -67,7 +64,6 @@ pub struct Mono(pub std::time::Duration);
 
 impl Mono {
     /// Time from `earlier` to `self`; zero when `earlier` is later.
-    #[must_use]
     pub fn since(self, earlier: Self) -> std::time::Duration {
         self.0.saturating_sub(earlier.0)
     }

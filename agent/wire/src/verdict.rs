@@ -21,7 +21,6 @@ pub enum Severity {
 impl Severity {
     pub const ALL: [Self; 3] = [Self::Note, Self::Warning, Self::Critical];
 
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Note => "note",
@@ -80,7 +79,6 @@ impl Problem {
     pub const CONCERNED_SAID: usize = 20;
 
     /// How many it concerns.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.concerns.len() + self.more as usize
     }
@@ -105,7 +103,6 @@ pub struct HealthView {
 
 impl HealthView {
     /// The worst there is.
-    #[must_use]
     pub fn severity(&self) -> Severity {
         self.problems.iter().map(|problem| problem.severity).max().unwrap_or_default()
     }

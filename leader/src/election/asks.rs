@@ -28,7 +28,6 @@ pub enum LeaseAsk {
 }
 
 impl LeaseAsk {
-    #[must_use]
     pub const fn is_release(self) -> bool {
         matches!(self, Self::Release { .. })
     }

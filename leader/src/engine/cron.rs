@@ -65,7 +65,6 @@ impl Cron {
     }
 
     /// Whether it names moments on that day; weekdays count from Sunday, 0.
-    #[must_use]
     pub fn on_day(&self, month: u8, day: u8, weekday: u8) -> bool {
         let (by_date, by_week) = (bit(self.days, day), bit(self.weekdays, weekday));
         bit(self.months, month) && if self.either_day { by_date || by_week } else { by_date && by_week }

@@ -26,7 +26,6 @@ pub enum Metric {
 
 impl Metric {
     /// As JSON and metrics call it.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Cameras => "cameras",
@@ -111,7 +110,6 @@ pub struct PolicyError {
 
 impl Policy {
     /// All that is wrong with it at once; empty when it can be used.
-    #[must_use]
     pub fn errors(&self) -> Vec<PolicyError> {
         let mut errors = Vec::new();
         let mut refuse = |key, problem: String| errors.push(PolicyError { key, problem });

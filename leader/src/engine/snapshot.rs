@@ -51,7 +51,6 @@ impl NodeView {
     }
 
     /// Readers or cameras that a drain would have to move.
-    #[must_use]
     pub fn to_move(&self) -> Option<u32> {
         [Metric::Readers, Metric::Cameras].into_iter().find_map(|metric| self.load(metric)).map(|figure| figure as u32)
     }
@@ -94,7 +93,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Counts `nodes` by these metrics, in no time yet.
-    #[must_use]
     pub fn of(nodes: &[NodeView], metrics: &[MetricRule]) -> Self {
         let loads = metrics.iter().map(|rule| (rule.metric, Load::default())).collect();
         let mut counted = Self { loads, ..Self::default() };
@@ -133,7 +131,6 @@ impl Snapshot {
     }
 
     /// Nodes that serve, soon will, or may again in a moment.
-    #[must_use]
     pub fn size(&self) -> u32 {
         self.serving + self.launching + self.doubted
     }

@@ -37,7 +37,6 @@ pub struct Trend {
 }
 
 impl Trend {
-    #[must_use]
     pub fn new(window: Duration) -> Self {
         Self { window, samples: VecDeque::new(), loads: Extremes::new(BACK_WITHIN) }
     }
@@ -63,7 +62,6 @@ impl Trend {
     /// Growth per second that stands out from `noise` standard errors of the slope; 0 when none does. What comes back raises the
     /// load and not its highest; a peak of a moment, as of workers who read at two nodes while they move, the highest for long and
     /// the load hardly. Both have to grow.
-    #[must_use]
     pub fn growth(&self, noise: f64) -> f64 {
         let (Some(first), Some(last)) = (self.samples.front(), self.samples.back()) else { return 0.0 };
         let is_short = self.samples.len() < MOST && last.at.since(first.at) < self.window / 2;
@@ -105,7 +103,6 @@ pub struct Extremes<T = u32> {
 }
 
 impl<T: Copy + PartialOrd> Extremes<T> {
-    #[must_use]
     pub fn new(window: Duration) -> Self {
         Self { window, since: None, rising: VecDeque::new(), falling: VecDeque::new() }
     }
@@ -132,13 +129,11 @@ impl<T: Copy + PartialOrd> Extremes<T> {
     }
 
     /// Time until the whole window has been seen; zero once it has.
-    #[must_use]
     pub fn remaining(&self, now: Mono) -> Duration {
         self.window.saturating_sub(self.since.map_or(Duration::ZERO, |since| now.since(since)))
     }
 
     /// Time until no value of the window is `limit` or less, if all that come are more.
-    #[must_use]
     pub fn above_in(&self, now: Mono, limit: T) -> Duration {
         // The last small value is the smallest since then, so it is kept.
         let last_small = self.rising.iter().rev().find(|(_, value)| *value <= limit);
@@ -146,12 +141,10 @@ impl<T: Copy + PartialOrd> Extremes<T> {
         self.remaining(now).max(gone)
     }
 
-    #[must_use]
     pub fn smallest(&self) -> Option<T> {
         self.rising.front().map(|(_, value)| *value)
     }
 
-    #[must_use]
     pub fn largest(&self) -> Option<T> {
         self.falling.front().map(|(_, value)| *value)
     }

@@ -27,7 +27,6 @@ pub enum VictimReason {
 }
 
 /// Chooses up to `count` nodes to drain, the first choice first. Fewer when too few may go.
-#[must_use]
 pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
     let mut left: Vec<&NodeView> = nodes.iter().filter(|node| may_go(node)).collect();
     let mut chosen = Vec::new();
@@ -70,7 +69,6 @@ pub fn choose(nodes: &[NodeView], count: u32) -> Vec<(NodeId, VictimReason)> {
 }
 
 /// Whether a node can be chosen at all.
-#[must_use]
 pub fn may_go(node: &NodeView) -> bool {
     !node.protected && !matches!(node.condition, Condition::Draining { .. })
 }

@@ -20,7 +20,6 @@ const ENDS_WITHIN: Duration = Duration::from_secs(30);
 impl Growing {
     /// Instances that were asked for and have no node yet, as the engine counts nodes. `known`: the instances of all
     /// members that gossip knows, in whatever state.
-    #[must_use]
     pub fn launching(&self, now: Mono, known: &BTreeSet<InstanceId>) -> Vec<NodeView> {
         let Some(Listing { group, .. }) = &self.listed else { return Vec::new() };
         let without_node = group.present().filter(|i| !known.contains(&i.id) && !self.outgoing.contains(&i.id));

@@ -18,14 +18,12 @@ pub(crate) const DOUBTED_FOR: Duration = Duration::from_secs(15);
 
 /// Half of a cluster looks dead, and more than one node: then it is the detector that is doubted, and not they. A network that is
 /// split looks the same from both sides.
-#[must_use]
 pub const fn looks_split(dead: usize, of: usize) -> bool {
     dead >= 2 && dead * 2 >= of
 }
 
 /// Live nodes that find nothing wrong with themselves, and those that do not reach their RTSP ports: it is the way between that
 /// is broken, and no server.
-#[must_use]
 pub fn cut_off<'a>(members: impl Iterator<Item = &'a Member>) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
     let alive = members.filter(|member| member.is_alive());
     let alive: Vec<(&NodeId, &LoadReport)> =

@@ -126,13 +126,11 @@ pub struct Replacements {
 
 impl Replacements {
     /// Instances to end now: of those to be replaced, the ones that serve nobody.
-    #[must_use]
     pub fn to_end(&self) -> BTreeSet<InstanceId> {
         self.replace.iter().filter(|(_, reason)| !reason.drains_first()).map(|(instance, _)| instance.clone()).collect()
     }
 
     /// For the decision log; `leaderless`: of a role that has no node left.
-    #[must_use]
     pub fn notes(&self, leaderless: Option<Role>) -> Vec<Note> {
         let replaced = |(instance, why): (&InstanceId, &ReplaceReason)| Note::Replaced {
             instance: instance.clone(),
@@ -166,7 +164,6 @@ pub struct Replacer {
 }
 
 impl Replacer {
-    #[must_use]
     pub fn new(settings: ReplaceSettings) -> Self {
         let (since, ordered, heeded, kept) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         Self { settings, since, ordered, heeded, kept, trusts_network: false }
@@ -201,7 +198,6 @@ impl Replacer {
     }
 
     /// What this node ordered itself, for its report. What it heeded is not said again, or it would never be forgotten.
-    #[must_use]
     pub fn ordered_lately(&self, now: Mono) -> Vec<Replaced> {
         let recent = self.ordered.iter().filter(|(_, ordered)| now.since(**ordered) < self.settings.window);
         let say = |(instance, ordered): (&InstanceId, &Mono)| Replaced {

@@ -7,7 +7,6 @@ use super::{Outcome, Trace, World};
 /// Nodes are taken as layers: the n-th is needed whenever the load needs n or more. A layer's gap is bridged where that
 /// is cheaper than a drain and a launch, which is a choice of each gap by itself, so the sum is the least there is.
 /// What is above the range's most is no better off here than elsewhere.
-#[must_use]
 pub fn run(trace: &Trace, world: &World) -> Outcome {
     let step = trace.step.as_secs_f64();
     let steps = |time: std::time::Duration| (time.as_secs_f64() / step).ceil() as usize;

@@ -54,7 +54,6 @@ const UP_WHEN_OVER: Duration = Duration::from_secs(6 * 3_600);
 /// The engine's one knob: `reserve` is nodes' worth of capacity kept free. Below 0 nodes are meant to be over capacity: from
 /// 0 to -1 up to half a node's worth is not provided for, further down a share of the load as well (-1.2: a fifth). Who
 /// wants that looks at no growth, launches only for what lasts, and keeps no node for long that is not needed.
-#[must_use]
 pub fn with_reserve(policy: &Policy, reserve: f64) -> Policy {
     let mut policy = policy.clone();
     if reserve < 0.0 {
@@ -88,7 +87,6 @@ impl Frontier {
     /// One rule's frontier over several loads alike, from one for each: cost and share are the means at each setting. On a single
     /// load one crowd alone decides what the last thousandth of a percent costs. `None` without any, or if they are not of
     /// the same rule and settings.
-    #[must_use]
     pub fn mean(frontiers: &[Self]) -> Option<Self> {
         let first = frontiers.first()?;
         let settings = |of: &Self| of.points.iter().map(|point| point.setting).collect::<Vec<_>>();
@@ -108,7 +106,6 @@ impl Frontier {
 
     /// The least cost at which no more than `over` is over capacity, straight between points (the share on a logarithmic
     /// scale), and the setting that gives it. `None` where no setting reaches it, or all do: then the sweep is too short.
-    #[must_use]
     pub fn at(&self, over: f64) -> Option<Point> {
         let mut points = self.points.clone();
         points.sort_by(|a, b| a.cost.total_cmp(&b.cost));
@@ -150,7 +147,6 @@ impl Frontier {
     /// What this rule costs in times the peer's cost, at each point of either that is on its own rule's frontier, the other
     /// rule's cost read between its points; `setting` is that of the rule whose point it is. Points that one of the two does
     /// not reach, and those within a handful of seconds of one reader, are left out.
-    #[must_use]
     pub fn against(&self, peer: &Self) -> Vec<Point> {
         let told_apart = |point: &Point| point.over > NONE_OVER;
         let at_peers = |point: Point| self.at(point.over).map(|own| Point { cost: own.cost / point.cost, ..point });

@@ -38,7 +38,6 @@ impl Panel {
     }
 }
 
-#[must_use]
 pub fn draw(compared: &Comparison<'_>) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \

@@ -15,7 +15,6 @@ pub struct Own {
 }
 
 impl Own {
-    #[must_use]
     pub fn new(engine: Engine) -> Self {
         Self { engine }
     }
@@ -78,7 +77,6 @@ impl Hpa {
     const TOLERANCE: f64 = 0.1;
 
     /// `target` is the share aimed at of what a node carries.
-    #[must_use]
     pub fn new(target: f64, min: u32, max: u32) -> Self {
         Self { target, wished: VecDeque::new(), next: Mono::default(), min, max }
     }
@@ -139,7 +137,6 @@ impl TargetTracking {
     const PERIOD: Duration = Duration::from_secs(60);
 
     /// `target` is the share aimed at of what a node carries.
-    #[must_use]
     pub fn new(target: f64, min: u32, max: u32) -> Self {
         let next = Mono(Self::PERIOD);
         Self { target, next, sum: 0.0, samples: 0, above: 0, below: 0, min, max }

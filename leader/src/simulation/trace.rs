@@ -68,7 +68,6 @@ impl From<Vec<f64>> for Series {
 
 impl Series {
     /// What is said at each step; `None` where nobody does.
-    #[must_use]
     pub fn said(&self) -> Vec<Option<f64>> {
         let mut said: Vec<Option<f64>> = self.values.iter().copied().map(Some).collect();
         for steps in &self.unknown {
@@ -82,26 +81,22 @@ impl Series {
 impl Trace {
     /// The given weeks one after the other, week 1 the first; each has a generator of its own, so that a week is the same
     /// in whatever company.
-    #[must_use]
     pub fn weeks(seed: u64, weeks: impl Iterator<Item = u32>, peak: f64) -> Self {
         Self::of(weeks.flat_map(|week| one_week(&mut Random::for_purpose(seed, week), peak)).collect())
     }
 
     /// Of readers alone.
-    #[must_use]
     pub fn of(readers: Vec<f64>) -> Self {
         Self { step: STEP, start: MONDAY, readers: readers.into(), bandwidth: None, cpu: None }
     }
 
     /// The same for cameras: installed in batches, most of which stay; now and then a site loses its power, and comes back
     /// at once.
-    #[must_use]
     pub fn cameras(seed: u64, weeks: impl Iterator<Item = u32>, most: f64) -> Self {
         let cameras = weeks.flat_map(|week| a_week_of_cameras(&mut Random::for_purpose(seed, week), most)).collect();
         Self::of(cameras)
     }
 
-    #[must_use]
     pub fn peak(&self) -> f64 {
         self.readers.values.iter().copied().fold(0.0, f64::max)
     }

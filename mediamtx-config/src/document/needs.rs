@@ -46,7 +46,6 @@ const WITH_TLS: [&str; 4] = ["rtsp", "rtmp", "hls", "webrtc"];
 
 impl Document {
     /// Of a file that was written by hand, too.
-    #[must_use]
     pub fn needs(&self) -> Vec<Need> {
         let text = |key: &str, default: &str| match self.settings.get(key) {
             Some(Yaml::Text(text)) => text.clone(),

@@ -35,7 +35,6 @@ pub(super) enum Kind {
 
 impl Haproxy {
     /// Every server of every list, as [`Haproxy::render`] writes it, but for those whose address is a name.
-    #[must_use]
     pub fn live_servers(&self) -> Vec<LiveServer> {
         let agents = self.distribution.as_ref().and_then(DistributionFrontends::agents).unwrap_or_default();
         let backends = self.frontends().map(|(_, backend, kind, frontend)| (backend, &frontend.servers, kind));

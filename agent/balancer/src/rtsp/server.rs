@@ -259,7 +259,6 @@ fn page(server: &Server) -> String {
 }
 
 /// Of this process alone, in Prometheus's text format.
-#[must_use]
 pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
     let figure = |name: &str, kind: &str, help: &str, value: u64| {
         let name = format!("mtxfleet_balancer_{name}");

@@ -99,7 +99,6 @@ pub struct Availabilities {
 
 impl Availabilities {
     /// Goes on from what was kept; what this version cannot have written is left out.
-    #[must_use]
     pub fn new(record: Option<Record>, wall: UnixMillis) -> Self {
         let record = record.filter(|record| record.version == VERSION).unwrap_or_default();
         // The clock may not be set yet.
@@ -113,7 +112,6 @@ impl Availabilities {
     }
 
     /// True when [`Availabilities::look`] has something to do.
-    #[must_use]
     pub fn is_due(&self, now: Mono) -> bool {
         self.looked.is_none_or(|looked| now.since(looked) >= LOOK_EVERY)
     }
@@ -175,7 +173,6 @@ impl Availabilities {
     }
 
     /// False: there is no such stream.
-    #[must_use]
     pub fn knows(&self, stream: &StreamName) -> bool {
         self.kept.get(&Subject::Stream(stream.to_string())).is_some_and(|history| !history.forgotten)
     }
@@ -189,7 +186,6 @@ impl Availabilities {
     }
 
     /// Whether cameras publish to this fleet, or did in the last month.
-    #[must_use]
     pub fn knows_publishers(&self) -> bool {
         self.kept.values().any(|history| history.published && !history.forgotten)
     }
@@ -215,12 +211,10 @@ impl Availabilities {
     }
 
     /// As it was reckoned last.
-    #[must_use]
     pub fn view(&self) -> std::sync::Arc<AvailabilityView> {
         std::sync::Arc::clone(&self.view)
     }
 
-    #[must_use]
     pub fn record(&self) -> Record {
         let kept = self.kept.iter().map(|(of, history)| (of.clone(), history.clone())).collect();
         Record { version: VERSION, at: self.looked_at, kept }

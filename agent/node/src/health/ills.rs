@@ -94,7 +94,6 @@ pub struct Ills {
 }
 
 impl Ills {
-    #[must_use]
     pub fn new(started: Mono) -> Self {
         Self { started, ..Self::default() }
     }
@@ -165,13 +164,11 @@ impl Ills {
     }
 
     /// What is wrong, each ill once it lasted for its grace.
-    #[must_use]
     pub fn ills(&self, now: Mono) -> Vec<Ill> {
         let lasts = |(ill, since): (&Ill, &Mono)| (now.since(*since) >= grace(*ill)).then_some(*ill);
         self.bad_since.iter().filter_map(lasts).collect()
     }
 
-    #[must_use]
     pub fn report(&self, now: Mono) -> HealthReport {
         HealthReport {
             ills: self.ills(now),

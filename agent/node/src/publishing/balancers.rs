@@ -119,7 +119,6 @@ impl Balancers {
     }
 
     /// Whether one of this name is missed, or would be if nobody else asked.
-    #[must_use]
     pub fn misses(&self, now: Mono, name: &str) -> bool {
         let is_silent = |(who, poller): (&String, &Poller)| is_named(who, name) && !poller.asks(now);
         self.pollers.iter().chain(&self.balancers).any(is_silent)
@@ -140,13 +139,11 @@ impl Balancers {
     }
 
     /// How many ask now.
-    #[must_use]
     pub fn asking(&self, now: Mono) -> u32 {
         self.pollers.values().filter(|poller| poller.is_balancer() && poller.asks(now)).count() as u32
     }
 
     /// Those that are expected, or have asked before, and do not ask a node that is in service.
-    #[must_use]
     pub fn missing(&self, view: View<'_>) -> Vec<String> {
         let now = view.now.mono;
         if view.state != NodeState::Active {
@@ -172,7 +169,6 @@ impl Balancers {
     }
 
     /// Those that a drain waits for. Who asked just now for the first time may be a balancer, and counts for as long as that lasts.
-    #[must_use]
     pub fn known(&self, now: Mono) -> BTreeSet<String> {
         let counts = |poller: &Poller| poller.asks(now) || poller.is_expected(now);
         self.pollers.iter().filter(|(_, poller)| counts(poller)).map(|(who, _)| who.clone()).collect()
@@ -180,7 +176,6 @@ impl Balancers {
 
     /// `None` before the first look at MediaMTX, and while it is not known whether any stream is to be had: an agent that was started
     /// again changes nothing. Who is to hear `ready` in the place of `up`, [`super::ready_heard`] knows.
-    #[must_use]
     pub fn word(view: View<'_>, health: &Health) -> Option<BalancerWord> {
         if view.state != NodeState::Active {
             return Some(BalancerWord::Drain);

@@ -30,14 +30,12 @@ struct ReadyCount {
 
 impl ReadyHeard {
     /// `by`: as [`Self::by`] said when the agent ended.
-    #[must_use]
     pub fn before(by: BTreeSet<String>) -> Self {
         let known = by.into_iter().take(NAMES).map(|who| (who, ReadyCount { told: TIMES, asked: 0 }));
         Self { known: known.collect(), asks: 0 }
     }
 
     /// Those that need not hear it any more. A restart of the agent changes nothing about that.
-    #[must_use]
     pub fn by(&self) -> BTreeSet<String> {
         self.known.iter().filter(|(_, known)| known.told == TIMES).map(|(who, _)| who.clone()).collect()
     }

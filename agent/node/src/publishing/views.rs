@@ -16,69 +16,58 @@ use crate::{Node, Now};
 const ROLES: [Role; 2] = [Role::Ingestion, Role::Distribution];
 
 impl Node {
-    #[must_use]
     pub const fn id(&self) -> &NodeId {
         &self.settings.id
     }
 
     /// As of the last turn.
-    #[must_use]
     pub fn member_view(&self) -> MemberView {
         self.fleet.me().view()
     }
 
     /// All members, this node among them, in order of their ids.
-    #[must_use]
     pub fn fleet_view(&self, now: Now, cluster: &str) -> FleetView {
         let members = self.fleet.everyone().map(Member::view).collect();
         FleetView { cluster: cluster.to_owned(), seen_by: self.settings.id.clone(), at: now.wall, members }
     }
 
     /// Whether all is well, and if not, what helps.
-    #[must_use]
     pub fn health_view(&self, now: Now, cluster: &str) -> HealthView {
         self.verdict.view(self.view(now), cluster)
     }
 
     /// All streams of all members, by member.
-    #[must_use]
     pub fn streams_by_node(&self) -> Vec<(NodeId, Arc<[StreamReport]>)> {
         let alive = self.fleet.everyone().filter(|member| member.liveness != Liveness::Dead);
         alive.map(|member| (member.peer.node.clone(), Arc::clone(&member.peer.streams))).collect()
     }
 
     /// The drain under way, or the last one since the agent started.
-    #[must_use]
     pub fn drain_view(&self, now: Mono) -> Option<DrainView> {
         self.drain.view(now)
     }
 
     /// What all drains since the agent started came to.
-    #[must_use]
     pub const fn drain_totals(&self) -> Totals {
         self.drain.totals
     }
 
     /// Both orchestrators as this node sees them.
-    #[must_use]
     pub fn orchestrator_views(&self, now: Now) -> Vec<OrchestratorView> {
         ROLES.map(|role| self.sizing.orchestrator_view(self.view(now), role)).into()
     }
 
     /// Decisions of `role` that are known here, the newest last: all that this node made, and the last ones of others.
-    #[must_use]
     pub fn decision_views(&self, role: Role) -> Vec<Arc<DecisionView>> {
         self.sizing.decision_views(&self.fleet, role)
     }
 
     /// Of both roles.
-    #[must_use]
     pub fn all_decision_views(&self) -> Vec<Arc<DecisionView>> {
         ROLES.into_iter().flat_map(|role| self.decision_views(role)).collect()
     }
 
     /// Decisions of this node since its agent started: by rule and outcome.
-    #[must_use]
     pub fn decided(&self) -> Vec<(String, &'static str, u64)> {
         self.sizing.log.totals()
     }
@@ -89,36 +78,30 @@ impl Node {
     }
 
     /// The newest order for this role.
-    #[must_use]
     pub fn control(&self, role: Role) -> Option<&Control> {
         self.sizing.controls.of(role)
     }
 
-    #[must_use]
     pub fn availability(&self) -> Arc<AvailabilityView> {
         self.health.availability.view()
     }
 
     /// What is to be kept over a restart.
-    #[must_use]
     pub fn availability_record(&self) -> Record {
         self.health.availability.record()
     }
 
     /// Whether there is anything that [`crate::event::Event::ForgetOrdered`] would change.
-    #[must_use]
     pub fn remembers(&self, now: Mono, stream: &StreamName) -> bool {
         self.health.availability.knows(stream) || self.publishing.balancers.misses(now, stream.as_str())
     }
 
     /// Drained, and not brought back.
-    #[must_use]
     pub fn is_offline(&self) -> bool {
         self.drain.state == NodeState::Offline
     }
 
     /// Drained, with a machine that nobody wants kept.
-    #[must_use]
     pub fn leaves_for_good(&self) -> bool {
         self.is_offline() && !self.drain.keeps_machine()
     }

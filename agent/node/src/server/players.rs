@@ -23,7 +23,6 @@ pub struct Player {
 }
 
 impl Player {
-    #[must_use]
     pub fn of(query: &str) -> Option<Self> {
         let said = query.split('&').find_map(|pair| pair.strip_prefix("player="))?;
         let (name, number) = said.split_once('.').unwrap_or((said, ""));

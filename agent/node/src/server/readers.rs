@@ -47,7 +47,6 @@ pub struct MemberPull {
 }
 
 impl Readers {
-    #[must_use]
     pub fn of(sample: &ServerSample, anonymous_rtsp: AnonymousRtsp, bitrate: impl Fn(&str) -> Option<Bitrate>) -> Self {
         let mut readers = Self::default();
         for session in &sample.sessions {
@@ -76,7 +75,6 @@ impl Readers {
     }
 
     /// How a session is disconnected; `None` when there is none of this id any more.
-    #[must_use]
     pub fn disconnect(&self, session: String) -> Option<Effect> {
         let pull = || self.pulls.iter().find(|pull| pull.session == session).map(|pull| pull.protocol);
         let protocol = self.protocols.get(&session).copied().or_else(pull)?;
@@ -86,7 +84,6 @@ impl Readers {
     }
 
     /// Workers, each counted once: one that moves has two legs for a moment, and a handover is no growth.
-    #[must_use]
     pub fn workers(&self) -> u32 {
         let named: std::collections::BTreeSet<_> = self.legs.iter().map(|leg| (&leg.worker, &leg.stream)).collect();
         (named.len() + self.anonymous.len()) as u32

@@ -89,7 +89,6 @@ pub struct PathSample {
 
 impl PathSample {
     /// `rtspSource`, `hlsSource`, ...: MediaMTX connects to it. `rtspSession`, `webRTCSession`, ...: it publishes.
-    #[must_use]
     pub fn is_pulled(&self) -> bool {
         self.source.ends_with("Source")
     }

@@ -120,39 +120,32 @@ impl Traffic {
     }
 
     /// Packets that readers were too slow for, since this agent started.
-    #[must_use]
     pub const fn discarded_packets(&self) -> u64 {
         self.discarded_total
     }
 
-    #[must_use]
     pub const fn inbound(&self) -> Option<Bitrate> {
         self.inbound
     }
 
-    #[must_use]
     pub fn outbound(&self) -> Option<Bitrate> {
         self.outbound.map(|rate| Bitrate(rate.0.saturating_sub(self.unplayed)))
     }
 
-    #[must_use]
     pub fn bitrate(&self, path: &str) -> Option<Bitrate> {
         self.paths.get(path)?.bitrate
     }
 
     /// Whether this session's reader is still there, as far as bytes tell.
-    #[must_use]
     pub fn plays(&self, session: &SessionSample, now: Mono) -> bool {
         self.players.get(&session.id).is_none_or(|player| player.flows(now))
     }
 
     /// The same for whoever counts how many there are, and cuts nobody off who comes back.
-    #[must_use]
     pub fn counts(&self, session: &str, now: Mono) -> bool {
         self.players.get(session).is_none_or(|player| player.flows_within(now, LEFT_AFTER))
     }
 
-    #[must_use]
     pub fn flows(&self, path: &str, now: Mono) -> bool {
         self.paths.get(path).is_some_and(|path| path.flows(now))
     }

@@ -47,7 +47,6 @@ pub struct SavedControls {
 
 impl Controls {
     /// `was_here`: this machine has belonged to the fleet before.
-    #[must_use]
     pub fn new(saved: SavedControls, was_here: bool) -> Self {
         let SavedControls { protected, joined_after, .. } = saved;
         // Before the first order nothing is kept of it.
@@ -58,30 +57,25 @@ impl Controls {
     }
 
     /// The order that pauses this role now.
-    #[must_use]
     pub fn paused(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role).filter(|control| control.paused)
     }
 
     /// The newest order for this role.
-    #[must_use]
     pub fn of(&self, role: Role) -> Option<&Control> {
         self.registers.get(&role)
     }
 
-    #[must_use]
     pub const fn is_protected(&self) -> bool {
         self.protected
     }
 
     /// The last order to replace all machines of this role.
-    #[must_use]
     pub fn renewal(&self, role: Role) -> Option<&Renewal> {
         self.of(role)?.renewal.as_ref()
     }
 
     /// Until this machine has joined it is newer than any order.
-    #[must_use]
     pub fn joined_after(&self) -> u64 {
         self.joined_after.unwrap_or(u64::MAX)
     }

@@ -139,7 +139,6 @@ impl DecisionLog {
     }
 
     /// Decisions since the agent started, by rule and outcome.
-    #[must_use]
     pub fn totals(&self) -> Vec<(String, &'static str, u64)> {
         self.totals.iter().map(|((rule, outcome), count)| (rule.clone(), *outcome, *count)).collect()
     }

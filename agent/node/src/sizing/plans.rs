@@ -13,13 +13,11 @@ use mtxfleet_wire::{NodeState, Role};
 pub struct Plans(BTreeMap<Role, Arc<Plan>>);
 
 impl Plans {
-    #[must_use]
     pub fn of(&self, role: Role) -> Option<&Arc<Plan>> {
         self.0.get(&role)
     }
 
     /// None when a later term than its own has been heard of.
-    #[must_use]
     pub fn obeyed(&self, role: Role, election: &Election) -> Option<&Arc<Plan>> {
         self.of(role).filter(|plan| election.accepts(role, plan.token()))
     }

@@ -21,25 +21,21 @@ pub struct Kind {
 
 impl Kind {
     /// As a node tells the others of it.
-    #[must_use]
     pub fn found(&self, name: impl ToString, why: impl Into<String>) -> Finding {
         Finding { problem: self.id.to_owned(), concerned: Concerned { name: name.to_string(), why: why.into() } }
     }
 
     /// The same with all that is wrong there, if anything is.
-    #[must_use]
     pub fn found_for(&self, name: impl ToString, whys: impl Iterator<Item = String>) -> Option<Finding> {
         let why = whys.collect::<Vec<_>>().join("; ");
         (!why.is_empty()).then(|| self.found(name, why))
     }
 
     /// `None`: a name that a newer agent gave.
-    #[must_use]
     pub fn of(id: &str) -> Option<&'static Self> {
         ALL.iter().copied().find(|kind| kind.id == id)
     }
 
-    #[must_use]
     pub fn of_ill(ill: Ill) -> &'static Self {
         match ill {
             Ill::Server => &MEDIAMTX_AWAY,

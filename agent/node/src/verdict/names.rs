@@ -31,7 +31,6 @@ pub struct Page {
 
 impl StableNames {
     /// As [`mtxfleet_wire::LoadReport::watch`] has it. Viewers come by a name, where there is one: certificates are made out to names.
-    #[must_use]
     pub fn watch(&self) -> String {
         let Some(Page { is_tls, at }) = self.page else { return String::new() };
         let leads_there = |(_, leads): &(&String, &Leads)| matches!(leads, Leads::To(to) if to.contains(&at.ip()));

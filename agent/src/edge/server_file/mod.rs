@@ -78,7 +78,6 @@ enum ServerNow {
 }
 
 impl ServerFileWriter {
-    #[must_use]
     pub fn new(
         file: PathBuf,
         config: watch::Receiver<Arc<Config>>,

@@ -25,20 +25,17 @@ pub struct Saved {
 }
 
 impl Saved {
-    #[must_use]
     pub fn of(history: History, none: bool, key: &ClusterKey) -> Self {
         Self { fleet: tag(&history, key), none, history }
     }
 
     /// What holds, where this node knows that.
-    #[must_use]
     pub fn text(&self) -> Option<&str> {
         let newest = self.history.newest().map(|newest| newest.text.as_str());
         newest.or(self.none.then_some(""))
     }
 
     /// `None` for what another fleet has left.
-    #[must_use]
     pub fn if_of(self, cluster: &Cluster) -> Option<Self> {
         let is_ours = cluster.good_keys().any(|key| tag(&self.history, key) == self.fleet);
         is_ours.then_some(self)
@@ -51,7 +48,6 @@ fn tag(history: &History, key: &ClusterKey) -> String {
 
 /// What holds by the files of this machine, and then what held before it: the newest text may not go with a node's own file, and its agent
 /// has to start all the same. None where the files say nothing, or may not be read.
-#[must_use]
 pub fn texts(state_dir: &Path, folder: &Path, cluster: &Cluster) -> Vec<String> {
     let saved = std::fs::read(state_dir.join(FILE)).ok();
     let saved = saved.and_then(|content| state_dir::state::<Saved>(&content).ok()?.if_of(cluster)).unwrap_or_default();

@@ -264,7 +264,6 @@ type InVain = BTreeMap<NodeId, (u64, u64)>;
 type Knows<'a> = (&'a MemberView, u64);
 
 /// For gossip.
-#[must_use]
 pub fn report(saved: &Saved, cluster: &Cluster) -> SettingsReport {
     let waits = saved.text().is_none() && cluster.starts_closed;
     SettingsReport { waits, ..saved.history.report() }

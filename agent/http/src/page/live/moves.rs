@@ -56,7 +56,6 @@ impl Moves {
     }
 
     /// The newest first.
-    #[must_use]
     pub const fn last(&self) -> &VecDeque<Move> {
         &self.last
     }

@@ -25,7 +25,6 @@ const OFTEN: usize = 2;
 pub struct Hours(BTreeMap<u64, u32>);
 
 impl Hours {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -46,7 +45,6 @@ impl Hours {
     }
 
     /// Whether a camera that is away at this hour should be there. One of which little is known should.
-    #[must_use]
     pub fn expect_it(&self, hour: u64) -> bool {
         !(hour.saturating_sub(BESIDE)..=hour + BESIDE).any(|hour| self.is_usually_away(hour))
     }
