@@ -207,6 +207,14 @@ impl Channel {
         *past = readers.extract_if(.., |reader| reader.id == id).fold(*past, |sum, reader| reader.added_to(sum));
     }
 
+    /// A reader gets these [`Reader::channels`] from now on, video from the next keyframe.
+    pub(crate) fn select(&self, id: u64, channels: &[Option<(u8, u8)>]) {
+        if let Some(reader) = self.lock().readers.iter_mut().find(|reader| reader.id == id) {
+            reader.to.channels = channels.to_vec();
+            reader.tracks.iter_mut().filter(|taken| taken.video).for_each(|taken| taken.wait = Wait::Begin);
+        }
+    }
+
     /// With the parameter sets that the camera has now.
     pub(crate) fn sdp(&self) -> Vec<u8> {
         self.lock().sdp.clone()

@@ -1,10 +1,10 @@
 //! One RTSP connection of a local reader (RFC 2326), and its session.
 //!
 //! ```text
-//!   Idle --DESCRIBE--> Idle, upstream held --SETUP--> Ready --PLAY--> Playing
+//!   Idle --DESCRIBE--> Idle, upstream held --SETUP--> Ready --PLAY--> Playing <--PAUSE, PLAY--> Paused
 //! ```
 //!
-//! TEARDOWN, a closed connection, the end of the upstream, and silence before PLAY end it from every state. A request
+//! TEARDOWN, a closed connection, the end of the upstream, and silence while it does not play end it from every state. A request
 //! that does not fit the state is answered so and changes nothing; what is no RTSP is answered 400, and ends it.
 
 mod succession;
@@ -42,7 +42,7 @@ const SEND_BUFFER: usize = 128 * 1024;
 /// A reader that has asked for the end gets what is left for this long.
 const LAST_BYTES: Duration = Duration::from_secs(10);
 
-const METHODS: &str = "OPTIONS, DESCRIBE, SETUP, PLAY, GET_PARAMETER, TEARDOWN";
+const METHODS: &str = "OPTIONS, DESCRIBE, SETUP, PLAY, PAUSE, GET_PARAMETER, TEARDOWN";
 
 /// Packets are small, and a reader wants them now.
 pub(crate) fn prepare(socket: &TcpStream) {
@@ -78,7 +78,7 @@ impl Opened {
         let (id, is_bound) = (uuid::Uuid::new_v4().simple().to_string(), lease.is_some());
         let (channels, counters, idle) = Default::default();
         let reader = Reader { channels, queue, counters, idle, wants_fillers: false };
-        let session = Session { streams, reader, id, lease, is_bound, playing: None };
+        let session = Session { streams, reader, id, lease, is_bound, playing: None, is_paused: false };
         Self { session, outgoing, before: Before::default() }
     }
 
@@ -155,6 +155,7 @@ struct Session {
     is_bound: bool,
     /// Our number at the channel.
     playing: Option<u64>,
+    is_paused: bool,
 }
 
 /// An answer, and whether the connection ends with it.
@@ -202,9 +203,11 @@ impl Session {
     async fn run(&mut self, mut reader: MessageReader<impl AsyncRead + Unpin>, movable: Option<Movable>) -> End {
         let (mut tries, mut calling) = (0, None);
         loop {
-            if let (Some(movable), Some(_)) = (&movable, self.playing) {
-                calling.get_or_insert_with(|| Box::pin(movable.call(self.seat(), tries)));
-            }
+            let plays = self.playing.is_some() && !self.is_paused;
+            calling = movable
+                .as_ref()
+                .filter(|_| plays)
+                .map(|movable| calling.unwrap_or_else(|| Box::pin(movable.call(self.seat(), tries))));
             let called = async {
                 match &mut calling {
                     Some(calling) => calling.await,
@@ -212,7 +215,7 @@ impl Session {
                 }
             };
             // One that plays and is gone is noticed by writing to it.
-            let patience = if self.playing.is_some() { Duration::MAX } else { SESSION_TIMEOUT };
+            let patience = if plays { Duration::MAX } else { SESSION_TIMEOUT };
             let message = tokio::select! {
                 message = timeout(patience, reader.next()) => message,
                 () = ended(self.lease.as_ref()) => return End::UpstreamEnded,
@@ -256,6 +259,7 @@ impl Session {
                 None => return Ok(()),
                 Some(answer) => answer,
             },
+            Method::Pause => self.set_paused(true),
             Method::GetParameter | Method::SetParameter => StatusCode::Ok.into(),
             Method::Teardown => Answer::from(StatusCode::Ok).closing(),
             _ => StatusCode::NotImplemented.into(),
@@ -316,8 +320,8 @@ impl Session {
             return Some(StatusCode::MethodNotValidInThisState.into());
         };
         if self.playing.is_some() {
-            // Some clients say PLAY again to keep the session alive.
-            return Some(StatusCode::Ok.into());
+            // Some clients say PLAY again only to keep the session alive.
+            return Some(self.set_paused(false));
         }
         let url = request.request_uri().map_or("", Url::as_str).trim_end_matches('/');
         self.reader.wants_fillers = is_vlc(request);
@@ -336,6 +340,15 @@ impl Session {
         tracing::info!(stream = %lease.stream, reader = id, "a reader plays");
         self.playing = Some(id);
         None
+    }
+
+    /// What passes during a pause is left out, as by MediaMTX.
+    fn set_paused(&mut self, is_paused: bool) -> Answer {
+        if let (Some(lease), Some(id), true) = (&self.lease, self.playing, self.is_paused != is_paused) {
+            self.is_paused = is_paused;
+            lease.channel.select(id, if is_paused { &[] } else { &self.reader.channels });
+        }
+        StatusCode::Ok.into()
     }
 
     /// The channel of the request's stream, opened where this connection holds none yet.

@@ -146,6 +146,27 @@ async fn a_session_goes_from_describe_to_teardown() {
 }
 
 #[tokio::test]
+async fn a_reader_gets_nothing_while_it_pauses_and_goes_on_at_a_keyframe() {
+    let fixture = fixture().await;
+    let mut client = Client::play(&fixture).await;
+    fixture.channel.push_test_unit(0, true, 1, 100);
+    assert_eq!(client.status("PLAY", "cam1/", "").await, 200);
+    fixture.channel.push_test_unit(0, false, 2, 100);
+    assert_eq!(client.packet().await, 2, "who did not pause misses nothing");
+    assert_eq!(client.status("PAUSE", "cam1/", "").await, 200);
+    fixture.channel.push_test_unit(0, true, 3, 100);
+    client.send("PLAY", "cam1/", "").await;
+    assert!(matches!(client.next().await, Some(Incoming::Response(answer)) if answer.status() == StatusCode::Ok));
+    fixture.channel.push_test_unit(0, false, 4, 100);
+    fixture.channel.push_test_unit(0, true, 5, 100);
+    assert_eq!(client.packet().await, 5);
+
+    assert_eq!(client.status("PAUSE", "cam1/", "").await, 200);
+    tokio::time::pause();
+    assert!(matches!(timeout(2 * SESSION_TIMEOUT, client.reader.next()).await, Ok(Ok(None))), "it is silent");
+}
+
+#[tokio::test]
 async fn vlc_alone_gets_fillers_while_no_frames_come_and_its_numbers_go_on_behind_them() {
     let fixture = fixture().await;
     let (mut vlc, mut other) = (Client::connect(&fixture).await, Client::play(&fixture).await);
