@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use mtxfleet_connection::{Socket, Splice, UNAVAILABLE, path};
+use mtxfleet_connection::{Counted, Socket, Splice, UNAVAILABLE, path};
 use mtxfleet_relay::message::{Headers as _, interleaved};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
@@ -52,7 +52,11 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
             Ok(Some((Message::Request(request), bytes))) => (request, bytes),
             Ok(None) => return Ok(()),
             Ok(Some((_, bytes))) => return splice(client, node, &[&bytes, &read]).await,
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => return splice(client, node, &[&read]).await,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+                node._counted = Counted::default();
+                return splice(client, node, &[&read]).await;
+            }
             Err(error) => return Err(error),
         };
         let is_announced = accepted.announce.is_some();

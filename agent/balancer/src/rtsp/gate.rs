@@ -87,11 +87,11 @@ impl Admitted {
 struct NodeLink {
     link: Socket,
     read: BytesMut,
-    _counted: Counted,
+    _counted: Option<Counted>,
 }
 
 /// What a request is about.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Target {
     path: String,
     query: String,
@@ -101,6 +101,11 @@ impl Target {
     fn of(request: &Request<Vec<u8>>) -> Self {
         let query = request.request_uri().and_then(|url| url.query()).unwrap_or_default();
         Self { path: path(request).to_owned(), query: query.to_owned() }
+    }
+
+    fn of_first_line(read: &[u8]) -> Self {
+        let url = read.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+        Self { path: String::from_utf8_lossy(url).trim_matches('/').to_owned(), query: String::new() }
     }
 
     fn pairs(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
@@ -130,11 +135,14 @@ impl Gate {
         let mut asked: Option<NodeLink> = None;
         loop {
             let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
-            let target = request.as_ref().map(Target::of).unwrap_or_default();
+            let target = request.as_ref().map_or_else(|| Target::of_first_line(&client.read), Target::of);
             let mut node = match asked.take() {
                 Some(node) => node,
                 None => match self.nodes.connect(&target.key(), client.ends.1).await {
-                    Ok((link, counted)) => NodeLink { link, read: BytesMut::new(), _counted: counted },
+                    // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+                    Ok((link, counted)) => {
+                        NodeLink { link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
+                    }
                     Err(_) => return client.socket.write_all(UNAVAILABLE).await,
                 },
             };
@@ -209,6 +217,8 @@ async fn next_request(
             Ok(Some((Message::Request(request), length))) => return Ok(Some((Some(request), length))),
             Ok(None) => {}
             _ if client.read.windows(9).any(|part| part == b" RTSP/1.0") => return Ok(Some((None, 0))),
+            // In HTTP, or in a WebSocket.
+            _ if client.read.starts_with(b"GET /") || client.read.starts_with(b"POST /") => return Ok(Some((None, 0))),
             _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "that is no RTSP")),
         }
         let node_ends = async {
@@ -331,6 +341,15 @@ mod tests {
         assert_eq!(gate.logins.refused()[0].why, "127.0.0.1 wants to watch it without a login");
         ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
         assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
+    }
+
+    #[tokio::test]
+    async fn both_halves_of_rtsp_in_http_are_passed_on_and_neither_drives_the_other_to_another_node() {
+        for half in ["GET", "POST"] {
+            let (gate, mut client) = connected().await;
+            ask(&mut client, &format!("{half} /cam1 HTTP/1.0\r\nx-sessioncookie: 1"), OTHER).await;
+            assert_eq!(gate.nodes.load.of(&gate.nodes.in_order("cam1")[0].rtsp), 0);
+        }
     }
 
     fn target(url: &str) -> Target {

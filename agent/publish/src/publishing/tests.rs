@@ -133,6 +133,18 @@ async fn a_camera_may_pause_and_record_again() {
 }
 
 #[tokio::test]
+async fn the_first_half_of_rtsp_in_http_does_not_drive_the_second_to_another_node() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let nodes = (1..=3).map(|number| example_node(number, listener.local_addr().unwrap()));
+    let (publishing, mut camera, _served) = connect_among(watch::channel(Arc::new(nodes.collect())).1);
+    let before = publishing.ranked("");
+    camera.write_all(b"GET /cam1 HTTP/1.0\r\n\r\n").await.unwrap();
+    let passed = async { listener.accept().await?.0.read_u8().await };
+    assert_eq!(timeout(Duration::from_secs(10), passed).await.expect("in time").unwrap(), b'G');
+    assert_eq!(publishing.ranked(""), before);
+}
+
+#[tokio::test]
 async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it() {
     let (publishing, ..) = connect(ACCEPTS).await;
     let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
