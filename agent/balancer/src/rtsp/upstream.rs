@@ -1,5 +1,5 @@
 //! As whom the one stream for all viewers is read: as one of them. Each was let in by a node just before he came here. Where one's login
-//! is refused, another's is shown; where all are, they are disconnected, and log in anew.
+//! is refused, another's is shown; where that goes on, those who were refused are disconnected, and log in anew.
 
 use std::collections::HashMap;
 use std::io;
@@ -54,6 +54,7 @@ impl std::fmt::Debug for Access {
 struct Viewer {
     id: u64,
     access: Access,
+    was_refused: bool,
     expired: CancellationToken,
 }
 
@@ -93,7 +94,7 @@ impl Viewers {
         let (expired, mut streams) = (CancellationToken::new(), self.lock());
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
         let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
-        viewers.push(Viewer { id, access, expired: expired.clone() });
+        viewers.push(Viewer { id, access, was_refused: false, expired: expired.clone() });
         Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired }
     }
 
@@ -179,14 +180,15 @@ impl Entrance for Upstream {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
         let is_his = |viewer: &Viewer| viewer.access.credentials() == pass.login && viewer.access.query == pass.query;
+        stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= is_his(viewer));
         // Their turn comes last.
         stream.viewers.sort_by_key(|viewer| !is_his(viewer));
         let since =
             stream.refused.filter(|(_, last)| last.elapsed() < SOON).map_or_else(Instant::now, |(since, _)| since);
         stream.refused = Some((since, Instant::now()));
         if since.elapsed() >= REFUSED_FOR {
-            tracing::warn!(stream = %self.stream, "every viewer's login is refused by now: they are to log in anew");
-            stream.viewers.iter().for_each(|viewer| viewer.expired.cancel());
+            tracing::warn!(stream = %self.stream, "one viewer's login after the other is refused: these are to log in anew");
+            stream.viewers.iter().filter(|viewer| viewer.was_refused).for_each(|viewer| viewer.expired.cancel());
         }
     }
 }
@@ -211,5 +213,19 @@ mod tests {
             tokio::time::advance(Duration::from_secs(5)).await;
         }
         assert!(watching.iter().all(|viewer| viewer.expired.is_cancelled()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_was_not_refused_stays_however_many_tokens_of_others_have_expired() {
+        let at: SocketAddr = ([127, 0, 0, 1], 1).into();
+        let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
+        let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
+        let (good, expired) = (add(0), Vec::from_iter((1..=25).map(add)));
+        let entrance = viewers.entrance(&stream);
+        for _ in &expired {
+            entrance.refused(&entrance.pass(None, false).await.expect("a node is known"));
+            tokio::time::advance(Duration::from_secs(3)).await;
+        }
+        assert!(expired.iter().all(|viewer| viewer.expired.is_cancelled()) && !good.expired.is_cancelled());
     }
 }
