@@ -62,6 +62,8 @@ struct Server {
 /// # Errors
 /// When it cannot listen, or has no certificate to show.
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
+    // Tried first: once the process before has given its sockets away, it takes nobody any more.
+    settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
     let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy));
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, known) = (Arc::clone(&nodes), SavedFleet::read(dir, settings.agents.len()));
@@ -107,21 +109,27 @@ fn listen(binds: &[Bind], inherited: Vec<Listener>) -> io::Result<Vec<Listener>>
         if let Some(at) = inherited.iter().position(|(address, _)| *address == Some(bind.address)) {
             return Ok(inherited.swap_remove(at).1);
         }
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", bind.address));
-        listen_at(bind.address).map_err(named)
+        listen_at(bind.address)
     };
     binds.iter().map(socket).collect()
 }
 
 fn listen_at(address: SocketAddr) -> io::Result<Listener> {
-    let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let socket = bound(address)?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+fn bound(address: SocketAddr) -> io::Result<socket2::Socket> {
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{address}: {error}"));
+    let socket =
+        socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).map_err(named)?;
     socket.set_reuse_address(true)?;
     // HAProxy may have had the port until now, and closes it when it is reloaded.
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
+    socket.bind(&address.into()).map_err(named)?;
+    Ok(socket)
 }
 
 async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connections: TaskTracker) {
@@ -301,6 +309,21 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
         assert!(answer.starts_with("RTSP/1.0 503 "), "{answer}");
         assert!(page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_process_that_cannot_listen_leaves_the_one_before_it_at_work() -> io::Result<()> {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let (dir, taken) = (tempfile::tempdir()?, Listener::bind("127.0.0.1:0")?);
+        let old = listen_at(([127, 0, 0, 1], 0).into())?;
+        let binds =
+            [old.local_addr()?, taken.local_addr()?].map(|address| Bind { address, who: Who::Viewers, tls: false });
+        tokio::spawn(Calls::listen(dir.path())?.answer("old", vec![old], |_, _| {}));
+        let settings = RtspSettings { binds: binds.to_vec(), ..RtspSettings::default() };
+        let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path())).await?.unwrap_err();
+        assert!(failed.to_string().starts_with(&format!("{}: ", binds[1].address)), "{failed}");
+        assert_eq!(succession::look(dir.path()).await?.as_deref(), Some("old"));
         Ok(())
     }
 }
