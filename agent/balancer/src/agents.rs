@@ -78,10 +78,16 @@ impl Agents {
         if let Some(url) = self.named.get(self.asked.wrapping_sub(1) as usize) {
             return url.clone();
         }
-        let all: BTreeSet<&String> = known.agents().chain(&self.named).collect();
+        let mut all: BTreeSet<&String> = known.agents().chain(&self.named).collect();
+        if all.iter().all(|url| self.silent.contains(*url)) {
+            // Nobody is left to say that one who was away is back.
+            all.extend(known.nodes.values().map(|node| &node.agent));
+        }
         let (silent, answering): (Vec<&String>, Vec<&String>) = all.iter().partition(|url| self.silent.contains(**url));
-        let is_silents_turn = answering.is_empty() || !silent.is_empty() && self.asked.is_multiple_of(TRY_SILENT);
-        let from = if is_silents_turn { silent } else { answering };
+        if !answering.is_empty() && !silent.is_empty() && self.asked.is_multiple_of(TRY_SILENT) {
+            return silent[(self.asked / TRY_SILENT) as usize % silent.len()].clone();
+        }
+        let from = if answering.is_empty() { silent } else { answering };
         let next = from.iter().find(|url| ***url > self.last).or_else(|| from.first());
         next.map(|url| (*url).clone()).unwrap_or_default()
     }
@@ -135,11 +141,13 @@ async fn look_up_all<F: Future<Output = Option<SocketAddr>> + Send + 'static>(
 mod tests {
     use std::sync::Arc;
 
+    use mtxfleet_wire::{Liveness, Mono, NodeState};
     use tokio::io::AsyncReadExt as _;
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
     use tokio::sync::Barrier;
 
     use super::*;
+    use crate::tests::{member, view};
 
     #[tokio::test]
     async fn the_token_is_shown_to_agents_that_were_named_and_to_no_other() {
@@ -229,5 +237,33 @@ mod tests {
         let asked: Vec<String> = (0..TRY_SILENT).map(|_| next(&["http://b", "http://c"])).collect();
         assert_eq!(asked.iter().filter(|url| *url == "http://a").count() as u32, TRY_SILENT - 1);
         assert_ne!(next(&["http://a", "http://b", "http://c"]), "", "somebody is asked");
+    }
+
+    /// Who is asked in so many turns of the silent, where these are.
+    fn asked(named: &[&str], known: &Fleet, silent: &[&str], turns: u32) -> BTreeSet<String> {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let mut agents = Agents::new(&Vec::from_iter(named.iter().map(ToString::to_string)), None).unwrap();
+        (agents.asked, agents.silent) = (TRY_SILENT, silent.iter().map(ToString::to_string).collect());
+        let next = |_| {
+            agents.last = agents.next(known);
+            agents.last.clone()
+        };
+        (0..turns * TRY_SILENT).map(next).collect()
+    }
+
+    #[test]
+    fn an_agent_that_was_silent_once_is_asked_again_beside_one_that_is_gone_for_good() {
+        let named = ["http://a", "http://b", "http://c"];
+        assert_eq!(asked(&named, &Fleet::default(), &named[..2], 2).len(), 3);
+    }
+
+    #[test]
+    fn agents_that_were_away_are_asked_when_no_other_answers() {
+        let mut known = Fleet::default();
+        let members = vec![member(1, Liveness::Alive, NodeState::Active), member(2, Liveness::Dead, NodeState::Active)];
+        known.hear(Mono::default(), &view(members));
+        known.nodes.iter_mut().for_each(|(id, node)| node.agent = format!("http://{id}"));
+        assert!(!asked(&["http://gone"], &known, &["http://gone"], 2).contains("http://dist-2"));
+        assert!(asked(&["http://gone"], &known, &["http://gone", "http://dist-1"], 1).contains("http://dist-2"));
     }
 }
