@@ -3,6 +3,7 @@
 import contextlib
 from fractions import Fraction
 from types import SimpleNamespace
+from unittest import mock
 
 import av
 import mtxfleet
@@ -80,6 +81,19 @@ def what_was_left_out_comes_with_the_picture_behind_it():
     assert gap.seconds == 1.25
 
 
+def a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe():
+    """FFmpeg has more words for it than "invalid data", above all of H.265."""
+    for error in (av.error.PermissionError, av.error.PatchWelcomeError):
+        decoder = Decoder("h264")
+        decoder._context = mock.Mock(wraps=decoder._context)
+        decoder._context.decode.side_effect = [mock.DEFAULT] * 5 + [error(1, "damaged")] + [mock.DEFAULT] * 10
+        shown = [picture.frame.rtp_time // 3600 for one in encoded(20, 0) for picture in decoder.decode(frame(*one))]
+        assert shown == [*range(5), *range(10, 20)], shown
+    # Of packets that hold no NAL unit. FFmpeg would take it for the end of the stream.
+    sent = encoded(20, 0)
+    assert len(given([frame(*one) for one in [*sent[:5], (4, b"", False), *sent[5:]]])[1]) == 20
+
+
 def by_what_the_machine_has():
     Decoder("h264", hardware="auto")
     for wrong in ({"hardware": "abacus"}, {"size": (0, 5)}, {"fps": 0}, {"fps": float("nan")}, {"every": 0}):
@@ -98,4 +112,5 @@ if __name__ == "__main__":
     as_many_as_asked_for()
     scaled()
     what_was_left_out_comes_with_the_picture_behind_it()
+    a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe()
     by_what_the_machine_has()

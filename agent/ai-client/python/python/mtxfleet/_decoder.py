@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -19,6 +20,8 @@ except ImportError as _error:  # pragma: no cover
     raise ImportError("decoding needs PyAV and numpy: pip install 'mtxfleet[av]'") from _error
 
 from ._native import Discontinuity, Frame
+
+_log = logging.getLogger("mtxfleet")
 
 CODECS = {"h264": "h264", "h265": "hevc"}
 
@@ -117,6 +120,7 @@ class Decoder:
         self._size = size
         self._keyframes = keyframes
         self._waits_for_keyframe = True
+        self._has_complained = False
         #: Frames in the decoder, by the number that they were given.
         self._held: dict[int, _Fed] = {}
         #: All that are not finished with, in the order in which they came.
@@ -149,7 +153,8 @@ class Decoder:
         fed = _Fed(frame)
         if self._open is not None:
             self._open.append(fed)
-        if (self._waits_for_keyframe or self._keyframes) and not frame.keyframe:
+        # An empty packet is FFmpeg's sign for the end of a stream.
+        if (self._waits_for_keyframe or self._keyframes) and not frame.keyframe or not frame.data:
             fed.shown = 0
             self._left_out += not frame.decode_only
             return
@@ -173,12 +178,15 @@ class Decoder:
     def _decoded(self, packet: Any) -> Iterator[Decoded]:
         try:
             decoded = self._context.decode(packet)
-        except av.error.InvalidDataError:
+        except EOFError:
+            return
+        except av.error.FFmpegError as error:
             # Damaged by the camera itself: nothing to show until the next keyframe.
+            if not self._has_complained:
+                _log.warning("a frame cannot be decoded; pictures go on at the next keyframe: %s", error)
+            self._has_complained = True
             self._waits_for_keyframe = True
             self._drop(0)
-            return
-        except EOFError:
             return
         for picture in decoded:
             fed = self._held.pop(picture.pts or 0, None)
