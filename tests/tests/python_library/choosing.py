@@ -81,6 +81,24 @@ def what_was_left_out_comes_with_the_picture_behind_it():
     assert gap.seconds == 1.25
 
 
+def finishable(sent, finished):
+    """Frames that note their place when they are finished with."""
+    alike = {"gap": None, "skipped": 0, "decode_only": False}
+    return [
+        SimpleNamespace(data=data, keyframe=keyframe, done=lambda at=at: finished.append(at), **alike)
+        for at, (_, data, keyframe) in enumerate(sent)
+    ]
+
+
+def a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead():
+    sent = encoded(30) * 50
+    for keyframes, nth, last in ((True, 1, 10), (False, 0, 0), (False, 1, 0), (False, 3, 3), (False, 9, 9)):
+        finished, decoder = [], Decoder("h264", checkpoints=True, keyframes=keyframes, size=(2, 2), threads=1)
+        pictures = [picture for one in finishable(sent, finished) for picture in decoder.decode(one)]
+        pictures[nth].done()
+        assert finished == [last], (keyframes, nth, finished)
+
+
 def a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe():
     """FFmpeg has more words for it than "invalid data", above all of H.265."""
     for error in (av.error.PermissionError, av.error.PatchWelcomeError):
@@ -112,5 +130,6 @@ if __name__ == "__main__":
     as_many_as_asked_for()
     scaled()
     what_was_left_out_comes_with_the_picture_behind_it()
+    a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead()
     a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe()
     by_what_the_machine_has()

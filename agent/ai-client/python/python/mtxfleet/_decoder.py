@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cache
@@ -28,20 +27,17 @@ CODECS = {"h264": "h264", "h265": "hevc"}
 #: Frames that a decoder may hold back, B-frames and threads counted; older ones will give no picture any more.
 _HELD_BACK = 64
 
-#: Pictures that a program may be busy with before it says :meth:`Picture.done`; older ones it cannot finish any more.
-_OPEN = 1024
-
 
 @dataclass(slots=True)
 class _Fed:
-    """A frame that went into the decoder, and what became of it."""
+    """A frame that is in the decoder."""
 
     frame: Frame
-    #: Its picture's place in the order in which pictures were given; 0 for none that will be.
-    shown: int | None = None
+    #: The last frame that can be finished with while this one's picture has not come.
+    before: Frame | None
     #: Frames right before it of which no picture is made, and what is missing there.
-    left_out: int = 0
-    gap: Discontinuity | None = None
+    left_out: int
+    gap: Discontinuity | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +47,10 @@ class Picture:
     #: Height x width x 3 (or height x width for ``gray``), 8 bits each.
     image: NDArray[Any]
     frame: Frame
-    _decoder: Decoder | None = field(repr=False, compare=False)
-    _shown: int = field(repr=False, compare=False)
+    #: The last frame up to which no picture is still to come.
+    _finishes: Frame | None = field(repr=False, compare=False)
+    #: Pickles have this place.
+    _unused: int = field(repr=False, compare=False)
     #: Pictures that were passed over since the one given before, frames that were not decoded among them.
     skipped: int = 0
     #: The stream's name.
@@ -71,8 +69,8 @@ class Picture:
         Not the same as ``picture.frame.done()``, where there are B-frames: frames come in another order than pictures,
         and the one before in that order may not have been shown yet.
         """
-        if self._decoder is not None:
-            self._decoder._finished(self._shown)
+        if self._finishes is not None:
+            self._finishes.done()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Picture, (self.image, self.frame, None, 0, self.skipped, self.stream, self.gap)
@@ -84,7 +82,7 @@ class Decoded:
 
     picture: VideoFrame
     frame: Frame
-    shown: int
+    finishes: Frame | None
     #: Its place among all frames, those that were left out counted.
     place: int
     gap: Discontinuity | None
@@ -123,8 +121,9 @@ class Decoder:
         self._has_complained = False
         #: Frames in the decoder, by the number that they were given.
         self._held: dict[int, _Fed] = {}
-        #: All that are not finished with, in the order in which they came.
-        self._open: deque[_Fed] | None = deque(maxlen=_OPEN) if checkpoints else None
+        self._checkpoints = checkpoints
+        #: Of those that are to be finished with, the one that came last.
+        self._last: Frame | None = None
         self._fed = 0
         self._shown = 0
         #: Frames since the one fed last, and those before any picture that was shown.
@@ -150,21 +149,21 @@ class Decoder:
             self._waits_for_keyframe = True
             self._gap = longer(self._gap, frame.gap)
             self._left_out += frame.skipped
-        fed = _Fed(frame)
-        if self._open is not None:
-            self._open.append(fed)
+        before = self._last
+        # Those for decoding only were finished with in an earlier life.
+        if self._checkpoints and not frame.decode_only:
+            self._last = frame
         # An empty packet is FFmpeg's sign for the end of a stream.
         if (self._waits_for_keyframe or self._keyframes) and not frame.keyframe or not frame.data:
-            fed.shown = 0
             self._left_out += not frame.decode_only
             return
         self._waits_for_keyframe = False
-        fed.left_out, fed.gap, self._left_out, self._gap = self._left_out, self._gap, 0, None
         # The decoder hands a packet's time on to its picture; a number of our own cannot come twice.
         self._fed += 1
         packet = av.Packet(frame.data)
         packet.pts = self._fed
-        self._held[self._fed] = fed
+        self._held[self._fed] = _Fed(frame, before, self._left_out, self._gap)
+        self._left_out, self._gap = 0, None
         self._drop(_HELD_BACK)
         yield from self._decoded(packet)
         if self._keyframes:
@@ -190,15 +189,12 @@ class Decoder:
             return
         for picture in decoded:
             fed = self._held.pop(picture.pts or 0, None)
-            if fed is None:
-                continue
-            if fed.frame.decode_only:
-                fed.shown = 0
+            if fed is None or fed.frame.decode_only:
                 continue
             self._shown += 1
             self._all_left_out += fed.left_out
-            fed.shown = self._shown
-            yield Decoded(picture, fed.frame, self._shown, self._shown + self._all_left_out, fed.gap)
+            finishes = next((held.before for held in self._held.values()), self._last)
+            yield Decoded(picture, fed.frame, finishes, self._shown + self._all_left_out, fed.gap)
 
     def image(self, decoded: Decoded) -> NDArray[Any]:
         """Scaled and converted, with the GIL released."""
@@ -209,21 +205,11 @@ class Decoder:
         self, decoded: Decoded, skipped: int = 0, stream: str = "", image: NDArray[Any] | None = None
     ) -> Picture:
         image = self.image(decoded) if image is None else image
-        return Picture(image, decoded.frame, self, decoded.shown, skipped, stream, decoded.gap)
+        return Picture(image, decoded.frame, decoded.finishes, 0, skipped, stream, decoded.gap)
 
     def _drop(self, keep: int) -> None:
         while len(self._held) > keep:
-            self._held.pop(next(iter(self._held))).shown = 0
-
-    def _finished(self, shown: int) -> None:
-        # Up to the first frame whose picture has not been shown, or not been finished with.
-        last = None
-        while self._open and (place := self._open[0].shown) is not None and place <= shown:
-            frame = self._open.popleft().frame
-            # Those for decoding only were finished with in an earlier life.
-            last = last if frame.decode_only else frame
-        if last is not None:
-            last.done()
+            del self._held[next(iter(self._held))]
 
 
 def longer(one: Discontinuity | None, other: Discontinuity | None) -> Discontinuity | None:
