@@ -1,6 +1,9 @@
 """Which pictures a program gets, and what it is told of the others: frames made here, and no camera."""
 
+import asyncio
 import contextlib
+import itertools
+import time
 from fractions import Fraction
 from types import SimpleNamespace
 from unittest import mock
@@ -112,6 +115,19 @@ def a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe():
     assert len(given([frame(*one) for one in [*sent[:5], (4, b"", False), *sent[5:]]])[1]) == 20
 
 
+async def a_wait_that_is_cancelled_as_its_batch_comes_loses_nothing():
+    numbers = itertools.count()
+    cameras = mtxfleet.Watch(SimpleNamespace(next=lambda: (next(numbers),), close=lambda: None))
+    waits = asyncio.ensure_future(anext(cameras))
+    await asyncio.sleep(0)
+    # Another task keeps the loop busy until the batch is there, and the time is over.
+    time.sleep(0.2)  # noqa: ASYNC251
+    waits.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await waits
+    assert list(await anext(cameras)) == [0]
+
+
 def by_what_the_machine_has():
     Decoder("h264", hardware="auto")
     for wrong in ({"hardware": "abacus"}, {"size": (0, 5)}, {"fps": 0}, {"fps": float("nan")}, {"every": 0}):
@@ -132,4 +148,5 @@ if __name__ == "__main__":
     what_was_left_out_comes_with_the_picture_behind_it()
     a_picture_finishes_what_was_shown_up_to_it_however_far_the_decoder_is_ahead()
     a_damaged_frame_costs_the_pictures_up_to_the_next_keyframe()
+    asyncio.run(a_wait_that_is_cancelled_as_its_batch_comes_loses_nothing())
     by_what_the_machine_has()

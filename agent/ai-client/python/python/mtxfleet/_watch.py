@@ -117,12 +117,11 @@ class Watch:
         """A wait that is cancelled loses nothing: the next one gets what it would have had."""
         if self._asked is None:
             self._asked = _in_thread(self._crew.next)
-        try:
-            pictures = await asyncio.shield(self._asked)
-        finally:
-            if self._asked.done():
-                self._asked = None
-        if pictures is None:
+        asked = self._asked
+        # Cancelled, this leaves it as it is, also where it is done by then.
+        await asyncio.wait([asked])
+        self._asked = None
+        if (pictures := asked.result()) is None:
             raise StopAsyncIteration
         return Batch(pictures)
 
