@@ -283,10 +283,13 @@
     }
 
     close() {
+      if (this.isClosed) return;
       clearInterval(this.timer);
       this.isClosed = true;
       this.leg?.close();
       this.next?.close();
+      // For the next player in this box.
+      this.box.prepend(this.template);
     }
 
     step(now) {

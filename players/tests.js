@@ -314,6 +314,21 @@ test('a <video> that fills the screen stays, with the next session in it', () =>
   assert.ok(page.player.video === video && page.sessions[1].video === video);
 });
 
+test("the next camera in the same box has the page's <video>, too, and so no sound", () => {
+  const page = new Page();
+  const own = Object.assign(new Video(page), { isMuted: true, remove: () => inBox.delete(own) });
+  const inBox = new Set([own]);
+  const box = { style: {}, querySelector: () => (inBox.has(own) ? own : null), prepend: (video) => inBox.add(video) };
+  page.document.createElement = () => Object.assign(new Video(page), { isMuted: false });
+  const { mtxfleet } = page.open({ clearInterval: () => page.steps.pop() });
+  for (const camera of ['cam1', 'cam2']) {
+    const player = mtxfleet.play(box, { hls: `https://live.example/${camera}/index.m3u8`, Hls: page.Hls });
+    page.run(1000);
+    assert.equal(player.video.muted, true, camera);
+    player.close();
+  }
+});
+
 /** Lets promises be kept. */
 const settled = () => new Promise((done) => setImmediate(done));
 
