@@ -25,6 +25,7 @@
   const BESIDE = 0.04; // s between what two sessions show
   const BESIDE_WITHIN = 4000; // ms for the next one to get there
   const FAR = 1.5; // s that are too many to be caught up with
+  const STALE = 20; // s that no session is behind, unless it stood still: in a sleep of its machine, say
   const CUSHION = 1.5; // s behind the camera over low-latency HLS: its own half second is used up by a moment's trouble in a network
   const BACK_AFTER = 60000; // ms, after which the kind of session that played first is tried again
 
@@ -227,6 +228,7 @@
     isBeside(other, now) {
       const { video } = this;
       const ahead = (other.session.shows - this.session.shows) / 1000;
+      if (Math.abs(ahead) > STALE) return true;
       this.besideBy ??= now + BESIDE_WITHIN;
       const isThere = !(Math.abs(ahead) > BESIDE) || now > this.besideBy;
       if (Math.abs(ahead) > FAR && !this.hasMoved) {

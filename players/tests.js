@@ -329,6 +329,21 @@ test("the next camera in the same box has the page's <video>, too, and so no sou
   }
 });
 
+test('after a sleep the next session over HLS shows what is now, and is not sent back to the last one', () => {
+  const page = new Page();
+  page.play({ Hls: page.Hls });
+  page.run(1000);
+  const [last] = page.sessions;
+  // It shows what it had left.
+  last.behind += 3600000;
+  last.error('error', { details: 'gone', response: { code: 404 } });
+  page.run(50);
+  const { video } = page.sessions[1];
+  video.currentTime = 12;
+  page.run(500);
+  assert.deepEqual([video.currentTime, page.told], [12, ['playing', 'playing']]);
+});
+
 /** Lets promises be kept. */
 const settled = () => new Promise((done) => setImmediate(done));
 
