@@ -13,9 +13,8 @@ use crate::agent::{self, ANSWER, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
 
-/// Agents that are asked, and how long after one the next is.
+/// How long after one agent the next is asked.
 const NEXT_AFTER: Duration = Duration::from_millis(200);
-const ASKED: usize = 4;
 
 /// A stream that has not come by then is asked for: a node that has to fetch it takes half as long, keyframes close together.
 const ASK_AFTER: Duration = Duration::from_secs(1);
@@ -128,7 +127,7 @@ pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
 
 /// From the first agent that answers.
 async fn listed(settings: &CheckedConfig, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
-    let asked = settings.agents.iter().take(ASKED).zip(0..).map(|(agent, before)| {
+    let asked = settings.agents.iter().zip(0..).map(|(agent, before)| {
         Box::pin(async move {
             // One may be switched off.
             tokio::time::sleep(NEXT_AFTER * before).await;
@@ -211,6 +210,16 @@ mod tests {
         assert!(agent(&settings, &http, &settings.agents[0]).await.is_err());
         std::fs::write(file.path(), "right\nthe next one\n").expect("written");
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn the_last_agent_that_is_left_says_which_streams_there_are() {
+        let config = StreamConfig::new("any", "w", "rtsp://127.0.0.1:1", "lab");
+        let mut settings = CheckedConfig::try_from(config).expect("valid");
+        settings.agents = vec!["http://127.0.0.1:1".parse().expect("valid"); 5];
+        settings.agents.push(an_agent().await.parse().expect("valid"));
+        let http = http_client(&settings.given.trust).expect("a client");
+        assert_eq!(listed(&settings, &http).await.map(|names| names.len()), Ok(1));
     }
 
     #[tokio::test]
