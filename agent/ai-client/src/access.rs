@@ -210,6 +210,10 @@ mod tests {
         assert!(agent(&settings, &http, &settings.agents[0]).await.is_err());
         std::fs::write(file.path(), "right\nthe next one\n").expect("written");
         assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()));
+        // As `fetch-token > FILE` leaves it until the next one has come.
+        std::fs::write(file.path(), "").expect("written");
+        assert_eq!(published(settings.given.clone()).await.expect("no mistake of the configuration"), ["cam1"]);
+        assert_eq!(agent(&settings, &http, &settings.agents[0]).await, Ok(()), "with the last one, not the first");
     }
 
     #[tokio::test]

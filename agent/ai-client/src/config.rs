@@ -1,7 +1,8 @@
 //! What a stream needs to be opened, and its checking.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mtxfleet_redis::{OpenError, Redis};
@@ -233,14 +234,14 @@ pub(crate) struct CheckedConfig {
 }
 
 impl CheckedConfig {
-    /// For a new connection. A file that cannot be read just now is read the next time.
+    /// For a new connection.
     pub fn login(&self) -> Option<Credentials> {
         let renewed = self.given.password_file.as_deref().and_then(|file| secret_in(file).ok());
         let login = self.credentials.clone()?;
         Some(Credentials { password: renewed.unwrap_or(login.password), ..login })
     }
 
-    /// For a request to an agent; the same.
+    /// For a request to an agent.
     pub fn token(&self) -> Option<String> {
         let renewed = self.given.worker_token_file.as_deref().and_then(|file| secret_in(file).ok());
         renewed.or_else(|| self.worker_token.clone())
@@ -359,7 +360,15 @@ fn note<T>(faults: &mut Vec<String>, checked: Result<T, String>) -> Option<T> {
     checked.map_err(|fault| faults.push(fault)).ok()
 }
 
+/// While a file is being renewed it may be empty or missing: then what this process read there last counts, also for a new stream.
 fn secret_in(file: &Path) -> Result<String, String> {
+    static LAST: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
+    first_line(file)
+        .inspect(|secret| drop(crate::lock(&LAST).insert(file.to_owned(), secret.clone())))
+        .or_else(|fault| crate::lock(&LAST).get(file).cloned().ok_or(fault))
+}
+
+fn first_line(file: &Path) -> Result<String, String> {
     let text = std::fs::read(file).and_then(mtxfleet_wire::text_of).map_err(|error| error.to_string())?;
     let secret = text.lines().next().unwrap_or_default().trim();
     if secret.is_empty() { Err("there is nothing in it".to_owned()) } else { Ok(secret.to_owned()) }
@@ -458,7 +467,7 @@ mod tests {
         write("second");
         assert_eq!(login().1, "second");
         write("");
-        assert_eq!(login().1, "first", "it is being written");
+        assert_eq!(login().1, "second", "it is being written");
     }
 
     #[test]
