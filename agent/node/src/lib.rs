@@ -387,10 +387,12 @@ impl Node {
         self.health.report.hopeless && self.health_reports().any(names)
     }
 
-    /// Another node on this machine has not left service: whoever leaves last ends it.
+    /// Another node on this machine is not drained, or is to be kept: whoever leaves last ends it.
     fn has_neighbour(&self) -> bool {
         let own = self.settings.facts.instance.as_ref();
-        own.is_some() && self.fleet.others().any(|member| member.instance() == own && !member.has_left())
+        let is_kept = |member: &Member| member.peer.load.as_ref().is_some_and(|load| load.protected);
+        let needs_it = |member: &Member| !member.is_in(NodeState::Offline) || is_kept(member);
+        own.is_some() && self.fleet.others().any(|member| member.instance() == own && needs_it(member))
     }
 
     fn unarchived(&self) -> u32 {

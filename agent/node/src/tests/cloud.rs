@@ -61,6 +61,18 @@ fn of_two_nodes_on_one_machine_the_last_to_leave_ends_it() {
 }
 
 #[test]
+fn a_machine_stays_for_its_other_node_that_is_kept_or_whose_agent_is_started_again_in_its_drain() {
+    for (state, protected, alive) in [(NodeState::Offline, true, true), (NodeState::Draining, false, false)] {
+        let mut world = settled(in_a_cloud(Some("i-7")), drained());
+        let mut beside = Peer { alive, ..peer("me-too", Role::Ingestion) };
+        beside.facts.as_mut().expect("set").instance = Some(InstanceId::new("i-7").expect("valid"));
+        let load = beside.load.as_mut().expect("said");
+        (load.state, load.protected) = (state, protected);
+        assert_eq!(asked(&world.apply(Event::Peers(vec![beside]))), None, "{state}");
+    }
+}
+
+#[test]
 fn an_instance_whose_drain_was_to_keep_it_stays_also_after_its_agent_was_started_again() {
     let saved: Saved =
         serde_json::from_str(&format!(r#"{{"offline":{}}}"#, RECORD.replacen('{', r#"{"keep":true,"#, 1)))
