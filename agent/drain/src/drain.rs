@@ -236,6 +236,13 @@ impl Drain {
         self.order.keep(machine);
     }
 
+    /// The cloud needs it: no plan takes it back, and it does not give itself up. `keep`: the machine stays, unless an operator
+    /// has said what becomes of it.
+    pub const fn leave_to_cloud(&mut self, keep: bool) {
+        self.order.keep |= keep && !self.order.by_hand;
+        self.order.plan = None;
+    }
+
     pub const fn started(&self) -> UnixMillis {
         self.started
     }

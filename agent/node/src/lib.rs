@@ -309,6 +309,11 @@ impl Node {
         let is_planned = self.sizing.grows(role) && !self.sizing.controls.is_protected();
         let makes_way = replaced.or_else(|| self.machine.makes_way(now.wall).filter(|_| !is_planned));
         let mut wishes = self.drain.wishes(view!(self, now), &self.sizing, makes_way);
+        let keep = self.machine.is_in_standby == Some(true);
+        let is_pressing = self.machine.is_leaving() && self.machine.makes_way(now.wall).is_none();
+        if self.drain.state == NodeState::Draining && (keep || is_pressing || self.is_listed_as_ending()) {
+            wishes.insert(0, Wish::GoOnByCloud { keep });
+        }
         if self.drain.state == NodeState::Active && self.is_listed_as_ending() {
             wishes.push(Wish::DrainByCloud { why: "the cloud ends its instance".to_owned(), left: None, keep: false });
         }

@@ -34,6 +34,8 @@ pub enum Wish {
     /// The cloud ends its instance, whatever the fleet wants: it is led out while there is time. `left`: as much as there is,
     /// where that is known. `keep`: it does not end it, and the node is not to do so either.
     DrainByCloud { why: String, left: Option<Duration>, keep: bool },
+    /// The same of a drain under way, whoever began it.
+    GoOnByCloud { keep: bool },
     /// The cloud does not let its instance end.
     StayByCloud { why: String },
     /// Without a registry nobody admits drains, and two that begin within one round of gossip do not see each other. Together
@@ -121,6 +123,7 @@ impl OwnDrain {
                     drain.hurry(now.mono, left);
                 }
             }
+            Wish::GoOnByCloud { keep } => self.drain.iter_mut().for_each(|drain| drain.leave_to_cloud(keep)),
             Wish::StayByOperator { ticket } => {
                 let answer = self.stay(view, constraints, out);
                 if let Err(refusal) = &answer {

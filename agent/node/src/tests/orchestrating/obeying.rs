@@ -59,6 +59,35 @@ fn a_plan_takes_no_drain_back_of_a_machine_that_an_operator_said_is_going() {
 }
 
 #[test]
+fn a_standby_takes_over_the_drain_that_a_plan_began() {
+    let mut fleet = obedient();
+    fleet.hear(plan(3, 1, &["me"]));
+    let order = |fleet: &Fleet| fleet.world.node.drain.drain.as_ref().map(|it| (it.id().clone(), it.order().keep));
+    let (drain, _) = order(&fleet).expect("it drains");
+    fleet.apply(Event::Standby(true));
+    fleet.hear(plan(3, 2, &[]));
+    assert_eq!(order(&fleet), Some((drain, true)));
+    fleet.apply(Event::Standby(false));
+    assert_eq!(fleet.state(), NodeState::Active);
+}
+
+#[test]
+fn a_planned_drain_is_not_given_up_on_a_machine_that_its_cloud_ends() {
+    let role = Role::Ingestion;
+    for (by_group, gives_up) in [(true, false), (false, true)] {
+        let mut settings = settings(role);
+        settings.drain.camera_deadline = Duration::from_secs(5);
+        let mut fleet = Fleet::with(settings, ["b", "c", "d"].map(|name| peer(name, role)).into());
+        fleet.hear(Plan { role, ..plan(3, 1, &["me"]) });
+        // What names no time, and is not its group's doing, is only advice.
+        let farewell = mtxfleet_leader::lifecycle::Farewell { why: "it has to go".into(), by: None, by_group };
+        fleet.apply(Event::Farewell(Some(farewell)));
+        fleet.pass(10);
+        assert_eq!(announced(&fleet.seen).contains(&"drain.cancelled"), gives_up);
+    }
+}
+
+#[test]
 fn a_node_that_a_plan_names_drains_itself_once_and_comes_back_when_named_no_more() {
     let mut fleet = obedient();
     fleet.hear(plan(3, 1, &["me"]));
