@@ -49,8 +49,9 @@ pub struct Orchestrator {
     role: Role,
     engine: Engine,
     last: Option<Plan>,
-    /// Nodes whose drain was cancelled and that do not serve yet: they are on their way, as if launched.
-    returning: BTreeSet<NodeId>,
+    /// Nodes whose drain was cancelled and that do not serve yet: they are on their way, as if launched. Since when: one
+    /// that an operator or its cloud wants gone by now drains on.
+    returning: BTreeMap<NodeId, Mono>,
     /// Nodes that are ill or silent, and since when.
     ill_since: BTreeMap<NodeId, Mono>,
     /// When it was decided last.
@@ -67,7 +68,7 @@ impl Orchestrator {
             role,
             engine: Engine::new(policy)?,
             last: None,
-            returning: BTreeSet::new(),
+            returning: BTreeMap::new(),
             ill_since: BTreeMap::new(),
             decided: Mono::default(),
             counted: BTreeSet::new(),
@@ -150,7 +151,7 @@ impl Orchestrator {
             let back = |node: &NodeView| node.condition == Condition::Draining { cancellable: true };
             nodes.iter().any(|node| node.node == *id && back(node))
         };
-        self.returning.retain(still);
+        self.returning.retain(|node, since| still(node) && now.since(*since) < DOUBTED_FOR);
         self.doubt(now, nodes);
         let mut drains = self.drains_left(nodes);
         // Nobody moves from a node before it says itself that it drains: what comes until then is new.
@@ -193,7 +194,7 @@ impl Orchestrator {
             Outcome::Grow { cancel, launch } => {
                 for node in to_put_back(&nodes, cancel) {
                     drains.remove(&node);
-                    self.returning.insert(node);
+                    self.returning.insert(node, now);
                 }
                 seen.size() + cancel + launch
             }
@@ -238,7 +239,7 @@ impl Orchestrator {
     fn as_ordered(&self, node: &NodeView) -> NodeView {
         let ordered = self.is_to_go(node);
         let condition = match node.condition {
-            Condition::Draining { .. } if self.returning.contains(&node.node) => Condition::Launching,
+            Condition::Draining { .. } if self.returning.contains_key(&node.node) => Condition::Launching,
             Condition::Serving if ordered => Condition::Draining { cancellable: true },
             Condition::Unhealthy if ordered => Condition::Draining { cancellable: false },
             Condition::Draining { cancellable } => Condition::Draining { cancellable: cancellable && ordered },

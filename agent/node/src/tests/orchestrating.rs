@@ -184,6 +184,18 @@ fn load_that_returns_cancels_the_drain_before_anything_is_launched() {
 }
 
 #[test]
+fn a_node_that_drains_on_though_it_was_put_back_is_made_up_for() {
+    let mut fleet = Fleet::elected(quick(), 5);
+    fleet.pass(5);
+    for peer in &mut fleet.others {
+        peer.load.as_mut().expect("set").workers = Some(13);
+    }
+    fleet.others[0].load.as_mut().expect("set").state = NodeState::Draining;
+    fleet.pass(25);
+    assert_eq!(fleet.last().outcome, OutcomeView::Grow { cancel: 0, launch: 1 });
+}
+
+#[test]
 fn a_decision_to_grow_is_a_plan_of_that_size() {
     let mut fleet = Fleet::elected(quick(), 18);
     fleet.pass(2);
