@@ -30,7 +30,7 @@ use mtxfleet_leader::term_check::FencedAnswer;
 use mtxfleet_leader::{
     Assessed, Manner, Member, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
 };
-use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, Role, RunId, Terms, TermsReport, Token};
+use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport, Token};
 
 use super::effect::Effect;
 use super::outbox::Outbox;
@@ -272,7 +272,7 @@ impl Sizing {
         has_term: bool,
     ) -> Vec<NodeView> {
         let now = view.now.mono;
-        let of_role = || view.fleet.everyone_of(view.role());
+        let of_role = || view.fleet.everyone_of(view.role()).filter(|member| !member.is_in(NodeState::Offline));
         let is_split = looks_split(of_role().filter(|member| member.is_missed()).count(), of_role().count());
         let cloud = self.cloud.as_ref();
         let mut nodes = orchestrator.nodes(of_role().map(|member| match cloud {

@@ -271,6 +271,10 @@ fn when_half_of_the_cluster_looks_dead_nothing_shrinks() {
         let silent = fleet.others[at].node.clone();
         fleet.others[2].load.as_mut().expect("set").suspects.push(silent);
     }
+    // It is of neither half.
+    let mut drained = peer("e", Role::Distribution);
+    drained.load.as_mut().expect("set").state = NodeState::Offline;
+    fleet.others.push(drained);
     fleet.plans();
     fleet.pass(60);
     assert!(fleet.plans().iter().all(|plan| plan.drains.is_empty()));
