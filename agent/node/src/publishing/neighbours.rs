@@ -66,7 +66,8 @@ impl Neighbours {
     }
 
     fn pass_on_drains(&mut self, view: View<'_>, out: &mut Outbox) {
-        for Peer { node, drain, .. } in view.fleet.others().map(|member| &member.peer) {
+        let alive = view.fleet.others().filter(|member| member.liveness != Liveness::Dead);
+        for Peer { node, drain, .. } in alive.map(|member| &member.peer) {
             let Some(report) = drain else { continue };
             let mut passed = Passed::of(report, self.drains.remove(node));
             passed.pass_on(report, legs_of(view, node, report), node, out);

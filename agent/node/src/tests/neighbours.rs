@@ -88,6 +88,18 @@ fn streams_of_a_neighbour_that_died_in_its_drain_are_not_kept_warm() {
 }
 
 #[test]
+fn workers_that_come_later_hear_nothing_of_a_drain_whose_node_died_in_it() {
+    let mut world = World::serving(Role::Distribution);
+    let mut owner = Peer { drain: Some(drain_report(&[("cam1", &[])], &[])), ..peer("i1", Role::Ingestion) };
+    world.apply(Event::Peers(vec![owner.clone()]));
+    owner.alive = false;
+    world.apply(Event::Peers(vec![owner.clone()]));
+    (0..6).for_each(|_| _ = world.after(1_000).apply(Event::Tick));
+    world.look(&[worker_session("a")]);
+    assert_eq!(echoes(&world.apply(Event::Peers(vec![owner]))), [""; 0]);
+}
+
+#[test]
 fn a_neighbours_report_that_points_past_its_nodes_is_survived() {
     let mut world = World::serving(Role::Distribution);
     let mut b = peer("b", Role::Distribution);
