@@ -123,6 +123,7 @@ impl Ills {
         let ill_since = *self.ill_since.get_or_insert(now);
         let curable = treated.into_iter().any(Ill::is_of_server);
         if !in_service {
+            self.ill_since = None;
             return false;
         }
         let HealthSettings { can_restart, back_off, disk_patience } = settings;
@@ -336,6 +337,14 @@ mod tests {
     fn without_a_command_there_is_no_restart_and_the_node_asks_after_two_minutes() {
         let settings = HealthSettings { can_restart: false, ..SETTINGS };
         assert_eq!(run_with(settings, &mut Ills::new(at(0)), AWAY, 100..1000), (vec![], Some(230)));
+    }
+
+    #[test]
+    fn the_time_in_which_a_drained_node_was_ill_makes_it_not_hopeless_when_it_is_back() {
+        let settings = HealthSettings { can_restart: false, ..SETTINGS };
+        let mut health = Ills::new(at(0));
+        (100..1000).for_each(|second| assert!(!health.see(at(second), AWAY, false, settings)));
+        assert_eq!(run_with(settings, &mut health, AWAY, 1000..1200).1, Some(1120));
     }
 
     #[test]
