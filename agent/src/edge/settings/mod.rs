@@ -152,8 +152,13 @@ impl SettingsKeeper {
             }
         }
         self.history.send_replace(Arc::new(self.saved.history.clone()));
-        // The agent may have started with older ones.
         if self.saved.text().is_some() {
+            // Those saved under a key that is being replaced would be another fleet's once that is taken away.
+            let of_this_key = Saved::of(self.saved.history.clone(), self.saved.none, &self.cluster.key);
+            if std::mem::replace(&mut self.saved, of_this_key) != self.saved {
+                self.save().await;
+            }
+            // The agent may have started with older ones.
             self.reload().await;
         }
         self.report().await;
@@ -290,4 +295,54 @@ pub fn finder(history: watch::Receiver<Arc<History>>) -> Finder {
         });
         lost.collect::<Vec<Finding>>()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::edge::state_dir::{StateDir, Writer};
+
+    #[tokio::test]
+    async fn the_settings_on_disk_outlast_a_replacement_of_the_cluster_key() {
+        crate::edge::tls::install_crypto();
+        let folder = tempfile::tempdir().expect("a folder");
+        let cluster = |key: &str, next: &str| {
+            let (key, next) = (key.repeat(32), next.repeat(32));
+            let node = "node = { id = \"i1\", role = \"ingestion\", advertise = \"10.0.0.7\" }";
+            let text = format!("{node}\ncluster = {{ name = \"a\", key = \"{key}\", next_key = \"{next}\" }}");
+            Config::parse(&text, "agent.toml").expect("good").cluster
+        };
+        let id = NodeId::new("i1").expect("valid");
+        let state = StateDir::open(folder.path(), Writer { node: id.clone(), instance: None }).expect("opened");
+        let first = folder.path().join(disk::FIRST);
+        std::fs::write(&first, "log.level = \"warn\"").expect("written");
+        // The agent starts anew at each step.
+        for cluster in [cluster("0f", "1e"), cluster("1e", "0f")] {
+            let file = StateFile::<Saved>::open(&state, disk::FILE).expect("opened");
+            let mut keeper = SettingsKeeper {
+                saved: file.load().expect("read").and_then(|saved| saved.if_of(&cluster)).unwrap_or_default(),
+                cluster,
+                file,
+                first: first.clone(),
+                check: Arc::new(|_| Vec::new()),
+                text: watch::Sender::default(),
+                history: watch::Sender::default(),
+                reloads: mpsc::channel(1).0,
+                node: mpsc::channel(1).0,
+                snapshots: watch::channel(Arc::new(Snapshot::starting("a", &id, Clock::wall()))).1,
+                client: reqwest::Client::new(),
+                agent_login: AgentLogin {
+                    token: String::new(),
+                    before: watch::Sender::default(),
+                    certificates: vec![],
+                },
+                unwritten: watch::channel(false).1,
+                waits: false,
+                refused: None,
+            };
+            keeper.begin().await;
+        }
+        assert_eq!(disk::texts(folder.path(), folder.path(), &cluster("1e", "1e")), ["log.level = \"warn\""]);
+    }
 }
