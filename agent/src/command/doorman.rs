@@ -50,20 +50,22 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
     tracing::info!(?addresses, "doorman started");
     let next_end = |config: &Config| config.access.as_ref().and_then(|access| access.next_end);
     let mut ends = next_end(&config);
-    // The agent writes there which settings the fleet has.
+    // The agent writes there which settings the fleet has; and `mtxfleet reload` tells nobody but the agent of its own file.
     let settings = config.node.state_dir.join(disk::FILE);
-    let written = || std::fs::metadata(&settings).and_then(|file| file.modified()).ok();
+    let written = || [&*settings, file].map(|file| std::fs::metadata(file).and_then(|file| file.modified()).ok());
     let (mut known, mut looks) = (written(), tokio::time::interval(LOOK_EVERY));
+    // It is tried again at each look: a file that it names may come later.
+    let mut is_refused = false;
     loop {
         tokio::select! {
             () = &mut stop => break,
-            Some(()) = hangup.recv() => {}
+            Some(()) = hangup.recv() => is_refused = false,
             _ = looks.tick() => {
                 let now = written();
-                if now == known && ends.is_none_or(|end| end > Clock::wall()) {
+                if now == known && !is_refused && ends.is_none_or(|end| end > Clock::wall()) {
                     continue;
                 }
-                known = now;
+                is_refused &= std::mem::replace(&mut known, now) == now;
             }
         }
         let followed = async {
@@ -73,10 +75,11 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
         };
         match followed.await {
             Ok(new) => {
-                ends = next_end(&new);
+                (ends, is_refused) = (next_end(&new), false);
                 set_level(&new.log.level);
                 tracing::info!("configuration read again");
             }
+            Err(_) if std::mem::replace(&mut is_refused, true) => {}
             Err(errors) => tracing::error!("the configuration is refused, and the users stay:\n{errors:#}"),
         }
     }
@@ -149,6 +152,36 @@ mod tests {
                 ended = answer(&file, config, Box::new(|_| {})) => panic!("{access}: {ended:?}"),
                 answers = answers => assert_eq!(answers, [true, lets_anybody], "{access}"),
             }
+        }
+    }
+
+    /// `mtxfleet reload` tells the agent alone.
+    #[tokio::test]
+    async fn a_next_key_is_taken_without_a_signal_also_where_its_file_comes_later() {
+        tls::install_crypto();
+        let folder = tempfile::tempdir().expect("a folder");
+        let (file, asked) = (folder.path().join("agent.toml"), free_address());
+        let config = write(&file, &format!("[access]\nhttp = \"http://127.0.0.1:1/\"\ndoorman = \"{asked}\"\n"));
+        let until_let_in = async |key: u8| {
+            let fleet = crate::config::ClusterKey::new([key; 32]).fleet_credentials();
+            let api = json!({ "action": "api", "ip": "127.0.0.1", "user": fleet.user, "password": fleet.password });
+            let client = reqwest::Client::new();
+            let ask = || client.post(format!("http://{asked}/")).json(&api).send();
+            while !ask().await.is_ok_and(|answer| answer.status().is_success()) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let replaced = async {
+            until_let_in(0x0f).await;
+            let text = std::fs::read_to_string(&file).expect("read");
+            std::fs::write(&file, text.replace(" }", ", next_key_file = \"next.key\" }")).expect("written");
+            tokio::time::sleep(LOOK_EVERY * 3 / 2).await;
+            std::fs::write(folder.path().join("next.key"), "1e".repeat(32)).expect("written");
+            until_let_in(0x1e).await;
+        };
+        tokio::select! {
+            ended = answer(&file, config, Box::new(|_| {})) => panic!("{ended:?}"),
+            done = tokio::time::timeout(Duration::from_secs(20), replaced) => done.expect("the new key is good"),
         }
     }
 }
