@@ -47,18 +47,23 @@ pub async fn heard(api: &Api, version: &SettingsId) -> anyhow::Result<Option<Str
     let until = Instant::now() + HEARD_WITHIN;
     loop {
         let fleet = api.fleet().await?;
-        let (lacking, nodes) = lacking(&fleet, version);
-        let is_over = lacking.is_empty() || Instant::now() >= until;
-        if is_over || lacking.iter().any(|(_, why)| *why == OTHER) {
-            let history = api.settings_history().await?;
-            if history.iter().any(|of| of.version == *version && of.lost) {
-                return Ok(None);
+        // The change may have taken away the token that made it.
+        let history = api.settings_history().await.unwrap_or_default();
+        // It is in all that were made from it, too.
+        let mut having = vec![version];
+        for later in history.iter().rev() {
+            if later.from.as_ref().is_some_and(|from| having.contains(&from)) {
+                having.push(&later.version);
             }
         }
+        if history.first().is_some_and(|newest| !having.contains(&&newest.version)) {
+            return Ok(None);
+        }
+        let (lacking, nodes) = lacking(&fleet, &having);
         if lacking.is_empty() {
             return Ok(Some(format!("In force on {nodes} node(s).")));
         }
-        if is_over {
+        if Instant::now() >= until {
             let all: Vec<String> = lacking.iter().map(|(node, why)| format!("{node} ({why})")).collect();
             return Ok(Some(format!("Not in force yet on {}.", all.join(", "))));
         }
@@ -66,16 +71,16 @@ pub async fn heard(api: &Api, version: &SettingsId) -> anyhow::Result<Option<Str
     }
 }
 
-const OTHER: &str = "has not heard of it";
-
-/// Nodes that live and do not have it, each with the reason; and how many live.
-fn lacking(fleet: &FleetView, version: &SettingsId) -> (Vec<(String, &'static str)>, usize) {
+/// Nodes that live and have none of these, each with the reason; and how many live.
+fn lacking(fleet: &FleetView, versions: &[&SettingsId]) -> (Vec<(String, &'static str)>, usize) {
     let mut lacking = Vec::new();
     let alive: Vec<_> = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive).collect();
     for member in &alive {
         let why = match &member.settings {
             None => "its agent is of an older release",
-            Some(settings) if settings.version.as_ref() != Some(version) => OTHER,
+            Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
+                "has not heard of it"
+            }
             Some(settings) if settings.refused => "its own agent.toml does not go with it: mtxfleet status",
             Some(settings) if settings.unwritten => "its mediamtx.yml does not have it: mtxfleet status",
             Some(_) => continue,
@@ -127,4 +132,57 @@ pub fn is_named(table: &Table, name: &str) -> bool {
 
 pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
     tables.iter().any(|table| is_named(table, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use mtxfleet_wire::{SettingsReport, SettingsVersion, UnixMillis};
+
+    use super::*;
+    use crate::command::api::AgentAccess;
+    use crate::edge::http::example;
+
+    /// What is said of version `2-a` by an agent that has these, the newest first, each with the one that it was made from.
+    async fn said(versions: &[(&str, &str)], of_history: StatusCode) -> Option<String> {
+        let id = |name: &str| SettingsId::new(name).expect("valid");
+        let version = |(version, from): &(&str, &str)| SettingsVersion {
+            version: id(version),
+            from: Some(id(from)),
+            at: UnixMillis(1),
+            by: String::new(),
+            why: String::new(),
+            lost: false,
+        };
+        let history: Vec<_> = versions.iter().map(version).collect();
+        let mut fleet = example::full_snapshot().fleet;
+        fleet.members[0].settings = Some(SettingsReport { version: Some(id(versions[0].0)), ..Default::default() });
+        let routes = Router::new()
+            .route("/v1/fleet", get(async move || Json(fleet)))
+            .route("/v1/settings/history", get(async move || (of_history, Json(history))));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let agent = Some(listener.local_addr().expect("bound").to_string());
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        heard(&Api::new(&AgentAccess { agent, token_file: None }).expect("made"), &id("2-a")).await.expect("told")
+    }
+
+    #[tokio::test]
+    async fn a_change_that_takes_away_the_token_that_made_it_is_done() {
+        let said = said(&[("2-a", "1-a")], StatusCode::UNAUTHORIZED).await;
+        assert_eq!(said.as_deref(), Some("In force on 1 node(s)."));
+    }
+
+    #[tokio::test]
+    async fn a_change_is_in_force_where_a_later_one_that_was_made_from_it_is() {
+        let said = said(&[("4-b", "3-b"), ("3-b", "2-a"), ("2-a", "1-a")], StatusCode::OK).await;
+        assert_eq!(said.as_deref(), Some("In force on 1 node(s)."));
+    }
+
+    #[tokio::test]
+    async fn a_change_is_lost_with_those_that_were_made_from_it() {
+        let versions = [("3-b", "2-b"), ("3-a", "2-a"), ("2-b", "1-a"), ("2-a", "1-a")];
+        assert_eq!(said(&versions, StatusCode::OK).await, None);
+    }
 }
