@@ -74,7 +74,9 @@ impl Add {
     fn entry(&self) -> anyhow::Result<Table> {
         let mut url = Url::parse(&self.url)
             .with_context(|| "that is no URL; write for example rtsp://viewer@10.1.1.20:554/stream1")?;
-        let (user, given) = (decoded(url.username()), url.password().map(decoded));
+        // A parsed URL does not tell an empty password from none.
+        let empty = self.url.contains(&format!("//{}:@", url.username())).then(String::new);
+        let (user, given) = (decoded(url.username()), url.password().map(decoded).or(empty));
         _ = (url.set_username(""), url.set_password(None));
         let mut entry = Table::new();
         entry["name"] = value(&self.name);
@@ -117,7 +119,7 @@ fn asked_for(question: &str) -> anyhow::Result<String> {
         silent.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&stdin, OptionalActions::Now, &silent)?;
     }
-    let password = input::password(question, "write it on standard input");
+    let password = input::password(question, "write it on standard input, or USER:@ in the URL for an empty one");
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before)?;
         eprintln!();
@@ -150,4 +152,19 @@ async fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     };
     let ((), who) = change(api, &format!("camera {name} removed"), remove).await?;
     say(format!("The fleet lets go of {name}. {who}\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_in_the_url_is_not_asked_for_nor_is_an_empty_one() {
+        for (login, password) in [("admin:a%23+b@c", "a#+b@c"), ("admin:", "")] {
+            let (url, access) = (format!("rtsp://{login}@10.1.1.20/a"), AgentAccess { agent: None, token_file: None });
+            let entry = Add { name: "yard".to_owned(), url, single_connection: false, access }.entry().expect("whole");
+            let said = ["url", "user", "password"].map(|key| text(&entry, key));
+            assert_eq!(said, ["rtsp://10.1.1.20/a", "admin", password].map(Some));
+        }
+    }
 }
