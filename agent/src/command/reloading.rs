@@ -84,7 +84,7 @@ impl Reloading {
             !changes.at_a_start.is_empty() && changes.can_start_anew() && self.is_safe_to_start(&new).await;
         if !changes.taken.is_empty() {
             self.logins.follow(&changes.config).await.map_err(|error| format!("{}: {error:#}", self.path.display()))?;
-            self.running = changes.config;
+            self.running = Config { own: new.own.clone(), ..changes.config };
             self.hand_on().await;
         }
         new.warnings().for_each(|warning| tracing::warn!("{warning}"));

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use mtxfleet_tls::Identity;
 use mtxfleet_wire::{NodeId, Role, UnixMillis};
 use reqwest::StatusCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
-use crate::command::logins;
+use crate::command::{logins, tokens};
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -18,6 +19,33 @@ fn text(token: &str, rest: &str) -> String {
         "[node]\nid = \"i1\"\nrole = \"ingestion\"\nadvertise = \"10.0.0.7\"\n[cluster]\nname = \"a\"\nkey = \"{key}\"\n{rest}\n\
          [http]\ntoken = \"{token}\"\n"
     )
+}
+
+async fn serve(
+    config: &Config,
+    port: u16,
+    shown: watch::Receiver<Arc<Snapshot>>,
+    reloads: mpsc::Sender<ReloadOrder>,
+) -> std::io::Result<HttpServer> {
+    let settings = HttpSettings {
+        listen: ([127, 0, 0, 1], port).into(),
+        identity: Identity::of(&config.cluster.key.agent_seed()),
+        tls: None,
+        keys: logins::keys(config, None),
+        playback: PlaybackSettings {
+            server: None,
+            folder: None,
+            archive: None,
+            credentials: config.cluster.key.fleet_credentials(),
+            agent_login: logins::agent_login(config),
+            fetched: Arc::default(),
+        },
+        workers: None,
+        record: PathBuf::new(),
+        reloads,
+        settings: example::settings_handle(),
+    };
+    HttpServer::start(settings, shown, mpsc::channel(1).0, EventFeed::default(), Arc::new(Metrics::default())).await
 }
 
 #[tokio::test]
@@ -31,29 +59,9 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
 
     let id = NodeId::new("i1").expect("valid");
     let (_snapshot, shown) = watch::channel(Arc::new(Snapshot::starting("a", &id, UnixMillis(1))));
-    let (requests, _http) = mpsc::channel(1);
     let (reloads, orders) = mpsc::channel(1);
     let agent_login = logins::agent_login(&running);
-    let settings = HttpSettings {
-        listen: ([127, 0, 0, 1], 0).into(),
-        identity: mtxfleet_tls::Identity::of(&[1; 32]),
-        tls: None,
-        keys: logins::keys(&running, None),
-        playback: PlaybackSettings {
-            server: None,
-            folder: None,
-            archive: None,
-            credentials: running.cluster.key.fleet_credentials(),
-            agent_login: agent_login.clone(),
-            fetched: Arc::default(),
-        },
-        workers: None,
-        record: PathBuf::new(),
-        reloads,
-        settings: example::settings_handle(),
-    };
-    let server = HttpServer::start(settings, shown, requests, EventFeed::default(), Arc::new(Metrics::default()));
-    let server = server.await.expect("listens");
+    let server = serve(&running, 0, shown, reloads).await.expect("listens");
     let (node, mut events) = mpsc::channel(1);
     let (refused, refusals) = watch::channel(Vec::new());
     let mut reloading = Reloading {
@@ -120,4 +128,34 @@ async fn a_changed_file_is_in_force_at_once_and_a_wrong_one_changes_nothing() {
     let (_, body) = reload("second-0123456789").await;
     assert_eq!((&body["starts_anew"], &body["needs_restart"]), (&["gossip.interval"].into(), &serde_json::json!([])));
     tokio::time::timeout(LIMIT, until_anew).await.expect("the agent starts anew").expect("no panic");
+}
+
+#[tokio::test]
+async fn a_token_that_has_become_the_fleets_is_written_down_when_it_is_replaced() {
+    crate::edge::tls::install_crypto();
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("agent.toml");
+    let own = text("first-0123456789", "");
+    std::fs::write(&path, &own).expect("written");
+    let (running, beside) = (Config::load(&path).expect("valid"), path.clone());
+    let fleets = watch::Sender::new(None);
+    let mut reloading = Reloading {
+        path: path.clone(),
+        followers: vec![Box::new(move |config| tokens::write_down(&beside, config))],
+        logins: Logins::start(&running).await.expect("made"),
+        resolver: None,
+        fleets: fleets.subscribe(),
+        own: watch::Sender::default(),
+        refused: watch::Sender::default(),
+        settings: Box::new(|_| crate::node::driven::settings(Role::Ingestion)),
+        node: mpsc::channel(1).0,
+        running,
+    };
+    // As `mtxfleet settings adopt` leaves it.
+    std::fs::write(&path, own.split("[http]").next().expect("a part")).expect("written");
+    for token in ["first-0123456789", "second-0123456789"] {
+        fleets.send_replace(Some(format!("http.token = \"{token}\"").into()));
+        reloading.reload().await.expect("taken");
+    }
+    assert_eq!(std::fs::read_to_string(path.with_file_name("http.token")).expect("there"), "second-0123456789\n");
 }
