@@ -16,7 +16,8 @@ pub async fn run(flags: OfNode) -> anyhow::Result<()> {
     let before = agent.started().await?;
     let view = agent.order_reload().await?;
     if !view.starts_anew.is_empty() {
-        let back = async || agent.started().await.ok()?.filter(|now| Some(*now) != before);
+        // Sought again: with another cluster key it shows another certificate.
+        let back = async || flags.agent().await.ok()?.started().await.ok()?.filter(|now| Some(*now) != before);
         let is_away = || format!("the agent of {} started anew, and is not back; its log says why", view.node);
         wait_for(BACK_WITHIN, back).await.with_context(is_away)?;
     }

@@ -8,7 +8,8 @@ use reqwest::StatusCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
-use crate::command::{logins, tokens};
+use crate::command::api::{AgentAccess, OfNode};
+use crate::command::{logins, reload, tokens};
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, Metrics, PlaybackSettings, Snapshot, example};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -158,4 +159,47 @@ async fn a_token_that_has_become_the_fleets_is_written_down_when_it_is_replaced(
         reloading.reload().await.expect("taken");
     }
     assert_eq!(std::fs::read_to_string(path.with_file_name("http.token")).expect("there"), "second-0123456789\n");
+}
+
+#[tokio::test]
+async fn another_node_that_starts_anew_with_a_new_cluster_key_is_seen_to_be_back() {
+    crate::edge::tls::install_crypto();
+    let folder = tempfile::tempdir().expect("a folder");
+    let token_file = folder.path().join("http.token");
+    std::fs::write(&token_file, "first-0123456789").expect("written");
+    let with = |key| Config::parse(&text("first-0123456789", "").replace("0f", key), "agent.toml").expect("valid");
+    let (old, new) = (with("0f"), with("1e"));
+    let (shown, (reloads, mut orders)) = (watch::Sender::new(Arc::new(example::full_snapshot())), mpsc::channel(1));
+    let asked = serve(&old, 0, shown.subscribe(), reloads.clone()).await.expect("listens");
+    let other = serve(&old, 0, shown.subscribe(), reloads.clone()).await.expect("listens");
+    let (node, address) = (NodeId::new("d2").expect("valid"), other.address());
+    let show = |config: &Config, started| {
+        let mut snapshot = example::full_snapshot();
+        snapshot.node.node = node.clone();
+        let facts = snapshot.node.facts.as_mut().expect("said");
+        (facts.http, facts.started) = (format!("http://{address}"), UnixMillis(started));
+        facts.tls.agent = Some(Identity::of(&config.cluster.key.agent_seed()).fingerprint());
+        snapshot.fleet.members.push(snapshot.node.clone());
+        shown.send_replace(Arc::new(snapshot));
+    };
+    show(&old, 1);
+    let starts_anew = async {
+        let starts_anew = vec!["cluster.key".to_owned()];
+        let view = ReloadView { node: node.clone(), taken: Vec::new(), needs_restart: Vec::new(), starts_anew };
+        orders.recv().await.expect("ordered").send(Ok(view)).expect("waited for");
+        tokio::time::sleep(5 * TO_ANSWER).await;
+        drop(other);
+        loop {
+            tokio::time::sleep(TO_ANSWER).await;
+            if let Ok(_other) = serve(&new, address.port(), shown.subscribe(), reloads.clone()).await {
+                show(&new, 2);
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    let access = AgentAccess { agent: Some(asked.address().to_string()), token_file: Some(token_file) };
+    tokio::select! {
+        done = reload::run(OfNode { node: Some(node.clone()), json: false, access }) => done.expect("it is back"),
+        () = starts_anew => {}
+    }
 }
