@@ -9,7 +9,7 @@ use mtxfleet_aws::{Aws, logs};
 use mtxfleet_wire::UnixMillis;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::Command;
 use tokio::time::{Instant, timeout_at};
 
@@ -85,7 +85,17 @@ pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyho
         .kill_on_drop(true)
         .spawn()
         .context("journalctl")?;
-    let mut lines = BufReader::new(journal.stdout.take().context("it has no output")?).lines();
+    forward(aws, group, journal.stdout.take().context("it has no output")?, cursor).await
+}
+
+/// Until `journal` ends.
+pub(super) async fn forward(
+    aws: &Aws,
+    group: &str,
+    journal: impl AsyncRead + Unpin,
+    cursor: Option<&Path>,
+) -> anyhow::Result<()> {
+    let (stream, mut lines) = (aws.settings().machine.instance.as_str(), BufReader::new(journal).lines());
     loop {
         let mut batch = Batch::default();
         batch.take(&lines.next_line().await?.context("journalctl has ended")?);
@@ -100,9 +110,13 @@ pub(super) async fn send(aws: &Aws, group: &str, cursor: Option<&Path>) -> anyho
         }
         // A clock may have been set back meanwhile.
         batch.lines.sort_by_key(|(at, _)| *at);
-        try_often(async || aws.write_log(group, stream, &batch.lines).await).await?;
+        // The line that filled it may be days after the others: the machine was stopped, as in a warm pool.
+        for lines in batch.lines.chunk_by(|(one, _), (next, _)| next.0 - one.0 < MOST_MILLIS) {
+            try_often(async || aws.write_log(group, stream, lines).await).await?;
+        }
         if let Some(file) = cursor {
-            std::fs::write(file, &batch.cursor).with_context(|| file.display().to_string())?;
+            // On a full disk lines come twice after a restart, which is better than none. A warning would be the next line.
+            _ = std::fs::write(file, &batch.cursor);
         }
     }
 }

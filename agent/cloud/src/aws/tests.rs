@@ -295,3 +295,26 @@ async fn a_machine_knows_its_image_where_the_metadata_does() {
         assert_eq!(machine.image.as_ref().map(ImageId::as_str), known);
     }
 }
+
+/// How many lines each call has of a journal with one line at each of these hours, and why no more is sent.
+async fn logged(hours: &[u64], cursor: Option<&Path>) -> (Vec<usize>, String) {
+    let cloud = Cloud::start().await;
+    let line = |hour: &u64| format!("{{\"__CURSOR\":\"c\",\"__REALTIME_TIMESTAMP\":\"{}\"}}\n", hour * 3_600_000_000);
+    let lines: String = hours.iter().map(line).collect();
+    let ended = journal::forward(&cloud.aws().await, "berlin", lines.as_bytes(), cursor).await;
+    let calls = cloud.told().calls.iter().map(|call| call["body"].matches("timestamp").count()).collect();
+    (calls, ended.expect_err("it has no good end").to_string())
+}
+
+#[tokio::test]
+async fn the_journal_of_a_machine_that_rested_for_days_goes_in_calls_that_span_no_day() {
+    assert_eq!(logged(&[1, 1, 72, 72], None).await.0, [2, 1, 1]);
+    assert_eq!(logged(&[72, 72, 1], None).await.0, [1, 2], "its clock was set back");
+}
+
+#[tokio::test]
+async fn the_journal_is_sent_on_where_the_disk_does_not_take_how_far_it_has_come() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let (calls, ended) = logged(&[1, 14, 15], Some(folder.path())).await;
+    assert_eq!((calls.iter().sum(), ended.as_str()), (3_usize, "journalctl has ended"));
+}
