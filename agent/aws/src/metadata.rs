@@ -30,7 +30,8 @@ pub enum MetadataError {
 
 #[derive(Debug)]
 pub struct Metadata {
-    client: Client,
+    /// Without a proxy, and so for AWS's services, too.
+    pub(crate) client: Client,
     url: String,
     token: Mutex<Option<String>>,
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::aws::Aws;
 use crate::errors;
 use crate::signing::Signer;
+use crate::storage::element;
 
 impl Aws {
     /// Of a service that speaks JSON; `target`: as its protocol names the action.
@@ -29,16 +30,16 @@ impl Aws {
         let url = settings.endpoints.other(&real).map_err(|error| failed(error.to_string()))?;
         let signer = Signer { credentials: self.credentials().await?, region, service, now: (settings.wall)() };
         let away = |error: reqwest::Error| failed(with_causes(&error.without_url()));
-        let client = reqwest::Client::builder().no_proxy().timeout(CALL_WITHIN).build().map_err(away)?;
-        let request = signer.request(&client, Method::POST, &url, headers, Some(&body)).map_err(failed)?;
-        let answer = request.body(body).send().await.map_err(away)?;
+        let request =
+            signer.request(&self.metadata().client, Method::POST, &url, headers, Some(&body)).map_err(failed)?;
+        let answer = request.timeout(CALL_WITHIN).body(body).send().await.map_err(away)?;
         let (status, text) = (answer.status(), answer.text().await.map_err(away)?);
         if status.is_success() {
             return Ok(text);
         }
-        // Its own words, `AccessDeniedException` and the like.
+        // Its own words, `AccessDeniedException` and the like; EC2's are in XML.
         let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-        let code = refusal["__type"].as_str().unwrap_or_default();
+        let code = refusal["__type"].as_str().or_else(|| element(&text, "Code")).unwrap_or_default();
         if errors::is_stale(code) {
             self.forget_credentials();
         }

@@ -266,7 +266,7 @@ async fn refused(answer: Response) -> ErrorAnswer {
 }
 
 /// The text of the first element of this name.
-fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = document.split_once(&format!("<{name}>"))?;
     rest.split_once("</").map(|(text, _)| text)
 }

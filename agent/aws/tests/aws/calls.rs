@@ -514,3 +514,27 @@ async fn credentials_that_a_service_of_json_calls_old_are_renewed_too() {
     let keys: Vec<String> = cloud.told().calls.iter().map(|call| call["key"].clone()).collect();
     assert_eq!(keys, ["AKFIRST", "AKSECOND"]);
 }
+
+#[tokio::test]
+async fn a_refusal_of_ec2_is_told_by_its_code_and_old_credentials_are_renewed() {
+    let cloud = Cloud::start().await;
+    let aws = cloud.aws().await;
+    cloud.answer("DescribeTags", 400, &error("RequestExpired", "Request has expired."));
+    let refused = aws.is_tagged_protected().await.expect_err("refused").to_string();
+    assert!(refused.contains("ec2:DescribeTags: 400 Bad Request RequestExpired"), "{refused}");
+    cloud.told().give_credentials("AKSECOND", "2030-01-01T00:00:00Z");
+    assert_eq!(aws.is_tagged_protected().await, Ok(false));
+    assert_eq!(cloud.told().calls[1]["key"], "AKSECOND");
+}
+
+#[tokio::test]
+async fn lines_that_are_logged_each_second_need_no_new_connection_each() {
+    let cloud = Cloud::start().await;
+    let aws = cloud.aws().await;
+    for _ in 0..10 {
+        assert_eq!(aws.write_log("berlin", "i-1", &[]).await, Ok(()));
+    }
+    let mut connections: Vec<String> = cloud.told().calls.iter().map(|call| call["from"].clone()).collect();
+    connections.dedup();
+    assert!(connections.len() < 5, "{connections:?}");
+}

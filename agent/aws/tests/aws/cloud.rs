@@ -1,10 +1,11 @@
 //! As little of AWS as the tests beside it need: metadata by path, and answers to calls as they were put there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use mtxfleet_aws::{Aws, AwsSettings, Endpoints, Machine, Metadata};
 use mtxfleet_wire::{Role, UnixMillis};
@@ -45,7 +46,9 @@ impl Cloud {
         let url = format!("http://{}", listener.local_addr().expect("bound")).parse().expect("a URL");
         let cloud = Self { url, told: Arc::default() };
         let router = Router::new().fallback(answer).with_state(cloud.clone());
-        tokio::spawn(async move { axum::serve(listener, router).await });
+        tokio::spawn(
+            async move { axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>()).await },
+        );
         let mut told = cloud.told();
         told.token_status = 200;
         for (path, text) in [
@@ -110,6 +113,7 @@ impl Told {
 
 async fn answer(
     State(cloud): State<Cloud>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -141,9 +145,8 @@ async fn answer(
         }
         _ if header("x-amz-target").starts_with("Logs_") => {
             let action = header("x-amz-target").split('.').nth(1).unwrap_or_default().to_owned();
-            told.calls.push(
-                [("Action".to_owned(), action.clone()), ("body".to_owned(), body), ("key".to_owned(), key)].into(),
-            );
+            let call = [("Action", action.clone()), ("body", body), ("key", key), ("from", from.to_string())];
+            told.calls.push(call.map(|(name, value)| (name.to_owned(), value)).into());
             let next = told.answers.get_mut(&action).and_then(VecDeque::pop_front);
             let (code, text) = next.unwrap_or((200, "{}".to_owned()));
             (status(code), text)
