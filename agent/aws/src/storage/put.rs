@@ -23,7 +23,7 @@ const PUT_WITHIN: Duration = Duration::from_secs(600);
 /// Read from the disk at a time.
 const PIECE: u64 = 256 << 10;
 
-/// Of a storage that is away for a moment.
+/// Of a storage that is away, or too busy, for a moment.
 const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -60,6 +60,7 @@ impl Storage {
             let answer = loop {
                 match self.send(&url, file, begin, size).await {
                     Err(StorageError::Away(..)) if tries < TRIES => tries += 1,
+                    Err(StorageError::Refused(_, said)) if said.status.is_server_error() && tries < TRIES => tries += 1,
                     answer => break answer?,
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -98,7 +99,9 @@ impl Storage {
     }
 
     async fn ask(&self, method: Method, url: &str, body: String) -> Result<String, StorageError> {
-        let answer = self.call(PUT, method, url, |request| request.timeout(PUT_WITHIN).body(body.clone())).await?;
+        // The client leaves out a length of 0, without which Google's storage takes no POST.
+        let with = |request: RequestBuilder| request.header("content-length", body.len()).body(body.clone());
+        let answer = self.call(PUT, method, url, |request| with(request).timeout(PUT_WITHIN)).await?;
         answer.text().await.map_err(|error| super::away(PUT, error))
     }
 }

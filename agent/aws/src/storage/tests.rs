@@ -24,6 +24,10 @@ struct Bucket {
     sums: usize,
     /// Its name is part of the host's.
     by_host: bool,
+    /// As Google's: it takes no POST that does not say its length.
+    wants_lengths: bool,
+    /// It asks to slow down at the second part, once.
+    is_busy: bool,
 }
 
 type Shared = Arc<Mutex<Bucket>>;
@@ -69,6 +73,9 @@ async fn answer(
             }
             bucket.put(uri.path(), query.get("partNumber"), body)
         }
+        Method::POST if bucket.wants_lengths && !headers.contains_key("content-length") => {
+            says(StatusCode::LENGTH_REQUIRED, "")
+        }
         _ => bucket.upload(uri.path(), &method, query.get("uploadId"), &String::from_utf8_lossy(&body)),
     }
 }
@@ -99,6 +106,9 @@ impl Bucket {
         };
         if path.ends_with("/refused") {
             return refuses(StatusCode::FORBIDDEN, "AccessDenied");
+        }
+        if part == "2" && std::mem::take(&mut self.is_busy) {
+            return refuses(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
         }
         self.parts.insert(part.clone(), body.into());
         (StatusCode::OK, [("etag", format!("\"of{part}\""))], String::new())
@@ -152,6 +162,22 @@ async fn what_is_too_large_goes_in_parts_and_leaves_none_where_one_is_refused() 
     let bucket = bucket.lock().expect("no panic");
     assert_eq!(bucket.objects["/recordings/cam1/day"], b"the frames of a whole day, an");
     assert_eq!((bucket.objects.len(), bucket.parts.len()), (1, 0));
+}
+
+async fn takes_parts(bucket: Bucket) {
+    let (bucket, storage) = start(bucket, "/recordings").await;
+    storage.put("cam1/day", file("the frames of a whole day").path(), 25).await.expect("taken");
+    assert_eq!(bucket.lock().expect("no panic").objects["/recordings/cam1/day"], b"the frames of a whole day");
+}
+
+#[tokio::test]
+async fn a_storage_that_wants_the_length_of_an_empty_request_takes_parts() {
+    takes_parts(Bucket { wants_lengths: true, ..Bucket::default() }).await;
+}
+
+#[tokio::test]
+async fn a_part_for_which_the_storage_was_too_busy_is_sent_again() {
+    takes_parts(Bucket { is_busy: true, ..Bucket::default() }).await;
 }
 
 #[tokio::test]
