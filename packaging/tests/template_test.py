@@ -210,6 +210,15 @@ class Units(unittest.TestCase):
         unit = (ROOT / "packaging/systemd/mediamtx.service").read_text()
         self.assertIn("\nIPAddressDeny=169.254.169.254 fd00:ec2::254\n", unit)
 
+    def test_the_package_enables_restarts_and_ends_each_unit_in_which_the_program_goes_on(self) -> None:
+        scripts = "".join((ROOT / "packaging/debian" / name).read_text() for name in ("postinst", "prerm"))
+        scripts = scripts.replace("\\\n", "")
+        for file in (ROOT / "packaging/systemd").glob("mtxfleet*.service"):
+            unit = file.read_text()
+            if "\nRestart=" in unit:
+                for verb in ["try-restart", "(stop|kill)"] + ["enable"] * ("[Install]" in unit):
+                    self.assertTrue(re.search(f" {verb} .*{file.name}", scripts), f"{verb} {file.name}")
+
 
 if __name__ == "__main__":
     unittest.main()
