@@ -598,7 +598,10 @@ Resources:
         RestrictPublicBuckets: true
       LifecycleConfiguration:
         Rules:
-          - { Status: Enabled, ExpirationInDays: !Ref KeepRecordings }
+          - Status: Enabled
+            ExpirationInDays: !Ref KeepRecordings
+            # Of a machine that died in an upload: no list shows its parts, and they do not expire.
+            AbortIncompleteMultipartUpload: { DaysAfterInitiation: 1 }
 
   # ------------------------------------------------------------------------------------------------ what a machine may do
 

@@ -194,6 +194,9 @@ class Template(unittest.TestCase):
         for rights in ("DistributionRole", "RightsOfNodes"):
             self.assertNotIn("s3:PutObject", resource(rights))
 
+    def test_parts_of_an_upload_that_nobody_ends_are_not_paid_for_for_ever(self) -> None:
+        self.assertIn("AbortIncompleteMultipartUpload: { DaysAfterInitiation: 1 }", resource("Archive"))
+
     def test_workers_reach_streams_and_agents_and_nothing_else(self) -> None:
         self.assertRegex(TEMPLATE, r"\n  Workers:\n.*\n    Value: !Ref AtWorkers\n")
         rules = [
