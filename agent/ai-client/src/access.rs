@@ -13,9 +13,6 @@ use crate::agent::{self, ANSWER, get, http_client, reason};
 use crate::config::{CheckedConfig, StreamConfig};
 use crate::frame::Track;
 
-/// How long after one agent the next is asked.
-const NEXT_AFTER: Duration = Duration::from_millis(200);
-
 /// A stream that has not come by then is asked for: a node that has to fetch it takes half as long, keyframes close together.
 const ASK_AFTER: Duration = Duration::from_secs(1);
 
@@ -127,18 +124,7 @@ pub async fn published(config: StreamConfig) -> Result<Vec<String>, NoList> {
 
 /// From the first agent that answers.
 async fn listed(settings: &CheckedConfig, http: &reqwest::Client) -> Result<BTreeSet<StreamName>, String> {
-    let asked = settings.agents.iter().zip(0..).map(|(agent, before)| {
-        Box::pin(async move {
-            // One may be switched off.
-            tokio::time::sleep(NEXT_AFTER * before).await;
-            get::<Vec<StreamView>>(http, agent, "streams").await
-        })
-    });
-    let asked: Vec<_> = asked.collect();
-    if asked.is_empty() {
-        return Err("none is configured".to_owned());
-    }
-    let (streams, _) = futures::future::select_ok(asked).await?;
+    let streams: Vec<StreamView> = agent::first_of(&settings.agents, |agent| get(http, agent, "streams")).await?;
     let there = streams.into_iter().filter(|view| view.stream.owned && view.stream.ready);
     Ok(there.map(|view| view.stream.name).collect())
 }

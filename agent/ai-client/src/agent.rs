@@ -10,6 +10,9 @@ use crate::config::Trust;
 
 const CONNECT: Duration = Duration::from_secs(2);
 
+/// How long after one agent the next is asked.
+const NEXT_AFTER: Duration = Duration::from_millis(200);
+
 /// For each answer.
 pub(crate) const ANSWER: Duration = Duration::from_secs(2);
 
@@ -33,6 +36,24 @@ pub(crate) fn http_client(trust: &Trust) -> reqwest::Result<reqwest::Client> {
     let builder = || reqwest::Client::builder().no_proxy().connect_timeout(CONNECT).pool_idle_timeout(KEPT_FOR);
     // A small container has no authorities, and plain HTTP needs none.
     builder().tls_certs_merge(own).build().or_else(|_| builder().tls_certs_only([]).build())
+}
+
+/// The first answer. One may be switched off, so the next is asked a moment later.
+pub(crate) async fn first_of<'a, T, F: Future<Output = Result<T, String>>>(
+    agents: &'a [Url],
+    ask: impl Fn(&'a Url) -> F,
+) -> Result<T, String> {
+    if agents.is_empty() {
+        return Err("none is configured".to_owned());
+    }
+    let in_turn = |(asked, before): (F, u32)| {
+        Box::pin(async move {
+            tokio::time::sleep(NEXT_AFTER * before).await;
+            asked.await
+        })
+    };
+    let asked: Vec<_> = agents.iter().map(ask).zip(0..).map(in_turn).collect();
+    Ok(futures::future::select_ok(asked).await?.0)
 }
 
 /// `/v1/WHAT` of an agent.

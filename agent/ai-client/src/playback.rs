@@ -152,6 +152,7 @@ struct Unwanted;
 
 impl Reader {
     async fn run(mut self, mut log: Log) {
+        self.agents.prefer_reachable().await;
         loop {
             let Ok((event, pause)) = self.read_to_the_end(&mut log).await else { return };
             if self.to_session.send(event).await.is_err() || self.needs.changed().await.is_err() {

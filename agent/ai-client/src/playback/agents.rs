@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mtxfleet_wire::{RecordingsView, UnixMillis};
+use tokio::net::TcpStream;
 use url::Url;
 
 use super::piece::{Cursor, Piece};
-use crate::agent::{reason, url};
+use crate::agent::{first_of, reason, url};
 use crate::clock::millis;
 use crate::config::CheckedConfig;
 use crate::fmp4::Fmp4Error;
@@ -102,7 +103,7 @@ impl Answer {
     }
 }
 
-/// By their places in the configuration, which names one at least where recordings are read.
+/// By their places in `settings`, which name one at least where recordings are read.
 pub(super) struct Agents {
     http: reqwest::Client,
     pub settings: CheckedConfig,
@@ -115,6 +116,22 @@ impl Agents {
     pub(super) fn new(settings: &CheckedConfig, http: reqwest::Client, place: Duration) -> Self {
         let since = UnixMillis(millis(place.saturating_sub(MARGIN)));
         Self { http, settings: settings.clone(), since }
+    }
+
+    /// The first that takes a connection becomes the first to be asked: each machine that is gone would cost seconds.
+    pub(super) async fn prefer_reachable(&mut self) {
+        let agents = &mut self.settings.agents;
+        let connect = |agent: &Url| {
+            let agent = agent.clone();
+            let address =
+                format!("{}:{}", agent.host_str().unwrap_or_default(), agent.port_or_known_default().unwrap_or(0));
+            async move { TcpStream::connect(address).await.map(|_| agent).map_err(|error| error.to_string()) }
+        };
+        if agents.len() > 1
+            && let Ok(Ok(first)) = tokio::time::timeout(SHORTEST_ANSWER, first_of(agents, connect)).await
+        {
+            agents.sort_by_key(|agent| *agent != first);
+        }
     }
 
     /// What lies around a time. How long ago that is counts, so that no clock has to agree with another.

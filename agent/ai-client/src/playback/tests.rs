@@ -40,6 +40,33 @@ async fn agents_are_asked_for_what_lies_around_the_place_and_the_dead_are_not_wa
     assert!(ago.is_some_and(|ago| (90..120).contains(&ago)) && value("start=").is_some(), "{asked}");
 }
 
+#[tokio::test]
+async fn agents_whose_machines_are_gone_do_not_use_up_the_time_for_which_live_frames_wait() {
+    // Another part of the process may have installed it.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let gone = tokio::net::TcpSocket::new_v4().expect("a socket");
+    gone.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let (address, _gone, mut waiting) = (gone.local_addr().expect("bound"), gone.listen(0), Vec::new());
+    // Once nobody else can wait there, it answers nobody.
+    let connect = || tokio::time::timeout(Duration::from_millis(300), tokio::net::TcpStream::connect(address));
+    while let Ok(connected) = connect().await {
+        waiting.push(connected);
+    }
+    let lives = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
+    let config = StreamConfig::new("cam1", "w", "rtsp://127.0.0.1:1", "lab");
+    let mut settings = CheckedConfig::try_from(config).expect("valid");
+    let agents = [address, address, address, lives.local_addr().expect("bound")];
+    settings.agents = agents.map(|agent| format!("http://{agent}").parse().expect("valid")).into();
+    let (tell, mut asked) = mpsc::unbounded_channel();
+    let list = get(async move || tell.send(()).map_or("", |()| LISTED));
+    tokio::spawn(async move { axum::serve(lives, axum::Router::new().route("/v1/recordings/cam1", list)).await });
+    let tail = vec![HandedOver { hash: 1, time: 0, wall: wall_now() }];
+    let need = Need { filling: 1, tail, repeating: Vec::new(), fresh_decoder: false, waits: true };
+    let wanted = Wanted { codec: Codec::H264, clock_rate: 90_000, cut: false, in_vain: false };
+    let _reading = Reading::start(&settings, reqwest::Client::new(), wanted, need);
+    tokio::time::timeout(settings.given.recording_timeout, asked.recv()).await.expect("it is asked in time");
+}
+
 /// A file may have an hour of them.
 #[tokio::test]
 async fn of_a_segment_the_frames_around_the_place_are_asked_for() {
