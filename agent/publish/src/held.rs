@@ -320,8 +320,8 @@ impl Held {
                 return self.plan.failed(id, &why, now);
             }
         };
-        let stuck = self.owner().filter(|leg| leg.is_stuck(now)).map(|leg| self.may_lack(leg));
-        let failed = self.wanted.take().or(stuck);
+        let late = self.owner().filter(|leg| leg.is_late(now)).map(|leg| self.may_lack(leg));
+        let failed = self.wanted.take().or(late);
         self.publishing.sums().moved += 1;
         self.publishing.sums().rescued += u64::from(failed.is_some());
         let oldest = Mono(now.0.saturating_sub(SENT_AT_ONCE));

@@ -107,9 +107,18 @@ impl Leg {
     }
 
     pub(crate) fn is_stuck(&self, now: Mono) -> bool {
+        self.waited_for(now) >= if self.has_read < self.new_until { READS_ALL_WITHIN } else { READS_WITHIN }
+    }
+
+    /// It may be frozen, though it does not count as stuck yet: the fleet can know that sooner.
+    pub(crate) fn is_late(&self, now: Mono) -> bool {
+        self.waited_for(now) >= ASKED_EVERY
+    }
+
+    /// Since it owes an answer, or takes nothing.
+    fn waited_for(&self, now: Mono) -> Duration {
         let since = [self.asked.map(|(_, since)| since), self.full_since].into_iter().flatten().min();
-        let patience = if self.has_read < self.new_until { READS_ALL_WITHIN } else { READS_WITHIN };
-        since.is_some_and(|since| now.since(since) >= patience)
+        since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
     /// Writes what it takes at once. The rest is for [`Self::poll`].

@@ -14,6 +14,8 @@ use super::*;
 use crate::handshake::next;
 
 const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
+/// The same, and it does not say what it has read.
+const FREEZES: &str = "200 OK\r\nSession: 2\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
 const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
 
 pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
@@ -43,6 +45,9 @@ async fn node(answer: &'static str) -> Node {
                         _ = camera.write_all(&bytes).await;
                         continue;
                     };
+                    if answer == FREEZES && *request.method() == Method::GetParameter {
+                        continue;
+                    }
                     _ = camera.write_all(format!("RTSP/1.0 {answer}\r\n\r\n").as_bytes()).await;
                     if *request.method() == Method::Teardown {
                         return;
@@ -177,4 +182,26 @@ async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its
     };
     timeout(Duration::from_secs(10), all).await.expect("in time");
     assert_eq!(publishing.status(), Status { moved: 1, ..Status::default() });
+}
+
+#[tokio::test]
+async fn the_next_node_gets_what_a_frozen_one_has_not_read_however_soon_that_is_closed() {
+    let (first, next) = (node(FREEZES).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, _served) = connect_among(known);
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        // For as long as gossip takes to suspect it.
+        for _ in 0..20 {
+            camera.write_all(b"$\0\0\x01a").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(40)).await;
+        }
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next]));
+        // Either node sends each of them back.
+        camera.read_exact(&mut [0; 2 * 20 * 5]).await.unwrap();
+    };
+    timeout(Duration::from_secs(10), all).await.expect("in time");
+    assert_eq!(publishing.status().rescued, 1);
 }
