@@ -326,7 +326,7 @@ impl Node {
         for wish in wishes {
             let constraints = Constraints {
                 is_protected: self.sizing.controls.is_protected(),
-                is_listed_as_ending: self.is_listed_as_ending(),
+                is_set_aside: self.machine.is_in_standby == Some(true) || self.is_listed_as_ending(),
                 instance_ends: self.sizing.cloud.as_ref().is_some_and(Cloud::ends_now) || self.machine.is_leaving(),
             };
             self.drain.answer(wish, view!(self, now), constraints, &mut self.out);

@@ -50,8 +50,8 @@ pub enum Wish {
 pub struct Constraints {
     /// An operator wants it kept.
     pub is_protected: bool,
-    /// In the cloud's list it is on its way out.
-    pub is_listed_as_ending: bool,
+    /// Its cloud has it in standby, or lists it as on its way out: back in service it would be drained again at once.
+    pub is_set_aside: bool,
     /// The cloud ends this node's instance, or was told to.
     pub instance_ends: bool,
 }
@@ -135,8 +135,7 @@ impl OwnDrain {
             Wish::StayByPlan => _ = self.cancel("no plan wants it any more", view, out),
             Wish::StayForAnother => _ = self.cancel("another began earlier, and too few would be left", view, out),
             Wish::StayByCloud { .. } if self.state != NodeState::Offline => {}
-            // Or it would be drained for its place in that list again, without end.
-            Wish::StayByCloud { why } if self.was_by_hand() || constraints.is_listed_as_ending => {
+            Wish::StayByCloud { why } if self.was_by_hand() || constraints.is_set_aside => {
                 tracing::warn!(
                     why,
                     "the cloud does not let this instance end: it stays, drained, until `mtxfleet undrain`"
@@ -163,7 +162,7 @@ impl OwnDrain {
             self.by_plan.decline(now.mono, "an operator withdrew its drain");
             return Ok(withdrawn);
         }
-        if constraints.instance_ends {
+        if constraints.instance_ends || constraints.is_set_aside {
             return Err(DrainRefusal::InstanceEnds);
         }
         if self.state == NodeState::Offline {

@@ -208,6 +208,22 @@ fn a_machine_in_standby_is_drained_and_kept_and_its_node_serves_again_when_it_is
 }
 
 #[test]
+fn an_undrain_is_refused_where_the_cloud_would_have_the_node_drained_again_at_once() {
+    let ending = vec![InstanceId::new("i-7").expect("valid")];
+    let mut orchestrator = peer("b", Role::Distribution);
+    orchestrator.load.as_mut().expect("said").health =
+        Some(mtxfleet_wire::HealthReport { ending, ..Default::default() });
+    for cause in [Event::Standby(true), Event::Peers(vec![orchestrator])] {
+        let mut world = serving();
+        world.apply(cause);
+        let drain = world.node.drain.report().expect("it drains").id;
+        let effects = world.after(1_000).apply(Event::UndrainOrdered { ticket: TICKET });
+        assert_eq!(answer(&effects), Some(&Err(DrainRefusal::InstanceEnds)));
+        assert_eq!(world.node.drain.report().map(|report| report.id), Some(drain));
+    }
+}
+
+#[test]
 fn a_machine_that_leaves_the_standby_before_it_is_drained_serves_on_whatever_an_old_list_says() {
     let mut world = serving();
     world.apply(Event::Standby(true));
