@@ -2,7 +2,7 @@
 
 use std::io;
 
-use chitchat::{ChitchatMessage, Deserializable, Serializable};
+use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::counters::Refusal;
@@ -74,9 +74,32 @@ impl Codec {
     }
 }
 
+/// Makes the digest in `message` say of the `dead` that it does not list that its sender has all their values.
+///
+/// An agent that starts counts the grace of the dead from then, and so remembers them for longer than the others. chitchat would
+/// send these all that the dead have said, in each handshake and before anything else, until nothing of the living fits into a
+/// delta. Whoever has not heard of them yet learns their ids from this node's digest, and lists them in the next round.
+pub fn withhold_the_dead(message: &mut ChitchatMessage, dead: &[ChitchatId]) -> Result<(), Refusal> {
+    if let ChitchatMessage::Syn { digest, .. } | ChitchatMessage::SynAck { digest, .. } = message
+        && !dead.is_empty()
+    {
+        // It is opened only as bytes: a count, then entries, of which the later of two with one id holds.
+        let listed = digest.serialize_to_vec();
+        let count = usize::from(u16::from_le_bytes([listed[0], listed[1]])) + dead.len();
+        let mut bytes = u16::try_from(count).map_err(|_| Refusal::Oversize)?.serialize_to_vec();
+        for id in dead {
+            id.serialize(&mut bytes);
+            // Heartbeat, last version collected, highest version.
+            [0, 0, u64::MAX].iter().for_each(|figure| figure.serialize(&mut bytes));
+        }
+        bytes.extend(&listed[2..]);
+        *digest = Deserializable::deserialize(&mut &bytes[..]).map_err(|_| Refusal::Unreadable)?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 pub(super) mod tests {
-    use chitchat::ChitchatId;
     use proptest::prelude::*;
 
     use super::*;

@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::SetOnce;
+use chitchat::ChitchatId;
+use tokio::sync::{SetOnce, watch};
 
 use super::strangers::Strangers;
 
@@ -72,6 +73,8 @@ pub struct GossipCounters {
     pub(super) left_out: AtomicU64,
     /// This node has set more than figures since the last look.
     pub(super) has_news: AtomicBool,
+    /// Whom chitchat took for dead at the last look.
+    pub(super) dead: watch::Sender<Vec<ChitchatId>>,
     refused: [AtomicU64; Refusal::ALL.len()],
     pub strangers: Strangers,
     /// Generation of an earlier run of this agent that was later by its clock: the others hear this one only as a later one still.

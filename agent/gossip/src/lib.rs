@@ -319,15 +319,7 @@ impl Gossip {
     /// Leaves the fleet for good: the others drop this node from their lists without suspecting it first. Takes as long as
     /// they need to hear of it.
     pub async fn leave(self) {
-        let say = |chitchat: &mut chitchat::Chitchat| {
-            let state = chitchat.self_node_state();
-            let keys: Vec<String> = state.key_values().map(|(key, _)| key.to_owned()).collect();
-            state.set(publish::LEFT, "");
-            // Whoever joins soon remembers this node for longer than the others, and sends them all of it in each handshake, before
-            // anything else. Newcomers hand that on: so while machines are renewed, all that left would crowd the living out.
-            keys.iter().for_each(|key| state.delete(key));
-        };
-        self.handle.with_chitchat(say).await;
+        self.handle.chitchat().lock().await.self_node_state().set(publish::LEFT, "");
         if !self.be_heard().await {
             tracing::warn!("this node leaves, and perhaps nobody has heard that it does: they will find it silent");
         }

@@ -7,7 +7,6 @@
 //! late after a crash. phi says only whom chitchat gossips with.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -36,8 +35,6 @@ pub enum Change {
 }
 
 pub struct View {
-    me: NodeId,
-    my_generation: u64,
     pub detector: Detector,
     known: BTreeMap<NodeId, ParsedPeer>,
     looks: u64,
@@ -73,23 +70,15 @@ struct Reading<'a> {
 impl View {
     /// `random` makes the numbers that answers to this node must bear.
     pub fn new(me: NodeId, my_generation: u64, round: Duration, random: u64, counters: Arc<GossipCounters>) -> Self {
-        let subject = Subject { node: me.clone(), generation: my_generation };
-        Self {
-            me,
-            my_generation,
-            detector: Detector::new(subject, round, random),
-            known: BTreeMap::new(),
-            looks: 0,
-            counters,
-            warned_of_clock: false,
-            later: None,
-        }
+        let detector = Detector::new(Subject { node: me, generation: my_generation }, round, random);
+        Self { detector, known: BTreeMap::new(), looks: 0, counters, warned_of_clock: false, later: None }
     }
 
     /// Takes in what changed since the last look, which was so long ago.
     pub fn look(&mut self, chitchat: &Chitchat, since_last: Duration) -> Change {
         self.detector.begin_look(since_last);
         self.looks += 1;
+        let me = chitchat.self_chitchat_id();
         // Asked only between two starts of one node, which is seldom.
         let lives = |id: &ChitchatId| chitchat.live_nodes().any(|live| live == id);
         let mut change = Change::None;
@@ -97,12 +86,8 @@ impl View {
         // Ordered by node, then generation: of several generations the newest counts, or the newest that is alive.
         let mut best: Option<(&ChitchatId, &NodeState)> = None;
         while let Some((id, state)) = states.next() {
-            if *id.node_id == *self.me.as_str() {
-                self.check_my_generation(
-                    id,
-                    state.heartbeat().into(),
-                    chitchat.self_chitchat_id().gossip_advertise_addr,
-                );
+            if id.node_id == me.node_id {
+                self.check_my_generation(id, state.heartbeat().into(), me);
                 continue;
             }
             if best.is_none_or(|(best, _)| lives(id) || !lives(best)) {
@@ -127,6 +112,7 @@ impl View {
             self.detector.pace.wake();
         }
         self.counters.left_out.store(self.detector.pace.left_out(), Relaxed);
+        self.counters.dead.send_replace(chitchat.dead_nodes().cloned().collect());
         change
     }
 
@@ -165,14 +151,14 @@ impl View {
 
     /// The others refuse what this node says once they have heard a later start of it. At another address that is another machine with
     /// the same id. At this one it was this agent, before its clock was set back or its state folder lost: it is to start anew.
-    fn check_my_generation(&mut self, mine: &ChitchatId, heartbeat: u64, address: SocketAddr) {
-        if mine.generation_id <= self.my_generation {
+    fn check_my_generation(&mut self, mine: &ChitchatId, heartbeat: u64, me: &ChitchatId) {
+        if mine.generation_id <= me.generation_id {
             return;
         }
-        if mine.gossip_advertise_addr != address {
+        if mine.gossip_advertise_addr != me.gossip_advertise_addr {
             if !std::mem::replace(&mut self.warned_of_clock, true) {
                 tracing::error!(
-                    node = %self.me,
+                    node = %me.node_id,
                     address = %mine.gossip_advertise_addr,
                     "the fleet knows a later start of this node and does not hear this one: either another machine has the \
                      same node id (give each its own), or this one had another address, and its clock was set back \

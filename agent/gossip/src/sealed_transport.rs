@@ -18,7 +18,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::codec::Codec;
+use super::codec::{Codec, withhold_the_dead};
 use super::counters::{GossipCounters, Refusal};
 use super::fragments::Senders;
 use super::probe::{Probe, Received};
@@ -169,7 +169,8 @@ impl SealedSocket {
         // The answer goes where the sender says it is, and not where the datagram seems to come from: that is not
         // authenticated.
         let from = datagram.sender.address;
-        let message = self.codec.decode(&whole.bytes, whole.raw_length)?;
+        let mut message = self.codec.decode(&whole.bytes, whole.raw_length)?;
+        withhold_the_dead(&mut message, &self.counters.dead.borrow())?;
         Ok(Some((from, message)))
     }
 

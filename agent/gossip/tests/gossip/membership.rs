@@ -245,7 +245,7 @@ async fn a_dead_node_is_forgotten_after_the_grace() {
 
 /// One that has joined lately remembers them for longer than the others, as `n2` does here; and `n3` has the size of many.
 #[tokio::test]
-async fn a_node_is_heard_while_it_remembers_those_who_left_and_whom_the_others_have_forgotten() {
+async fn a_node_is_heard_while_it_remembers_the_dead_whom_the_others_have_forgotten() {
     let forgets_soon = GossipSettings { dead_node_grace: Duration::from_secs(2), ..settings("n1", &[]) };
     let mut nodes = vec![Node { _turn: TURNS.acquire().await.ok(), ..Node::start(forgets_soon).await }];
     for node in ["n2", "n3", "n4"] {
@@ -259,12 +259,13 @@ async fn a_node_is_heard_while_it_remembers_those_who_left_and_whom_the_others_h
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("old")))).await.unwrap();
     nodes[0].until("n2", PATIENCE, |peers| find(peers, "n2").is_some_and(|peer| peer.facts.is_some())).await;
     all_see_all(&mut nodes).await;
-    nodes.remove(2).gossip.leave().await;
-    drop(nodes.pop());
+    nodes.truncate(2);
     nodes[0].until("n3 and n4 forgotten", PATIENCE, |peers| peers.len() == 1).await;
     nodes[1].gossip.set(OwnReport::Facts(Box::new(facts("new")))).await.unwrap();
     let is_heard = |peers: &[Peer]| find(peers, "n2").is_some_and(|peer| peer.facts == Some(facts("new")));
     nodes[0].until("what n2 says", PATIENCE, is_heard).await;
+    let mut newcomer = Node::start(settings("n5", &[nodes[1].gossip.advertised()])).await;
+    newcomer.until("the last words of n3", PATIENCE, has_all).await;
 }
 
 #[tokio::test]
