@@ -79,7 +79,6 @@ pub(crate) struct Unit {
     pub(crate) start: UnitStart,
     pub(crate) gap: Gap,
     pub(crate) received: Duration,
-    pub(crate) continuation: bool,
     /// Content hash, once somebody needed it.
     pub(crate) hash: Option<u64>,
 }
@@ -163,7 +162,7 @@ impl Assembler {
     }
 
     /// Takes the next packet. `joining` is looked at for the first one of the leg. Calls `whole` for each unit that became whole: none, one, or two (the next
-    /// timestamp ends one unit and the packet's marker ends another). False when the packet had come before.
+    /// timestamp ends one unit and the packet's marker ends another). A packet that came before does nothing.
     #[inline]
     pub(crate) fn push(
         &mut self,
@@ -172,7 +171,7 @@ impl Assembler {
         joining: Joining,
         habits: &mut Habits,
         mut whole: impl FnMut(Unit),
-    ) -> bool {
+    ) {
         let Some((last_seq, last_time)) = self.last else {
             let (seq, time) = match joining.near {
                 Some((seq, time)) => (extend_seq(seq, packet.sequence), extend_time(time, packet.timestamp)),
@@ -183,13 +182,12 @@ impl Assembler {
                 Codec::Other if joining.begins(seq, time) => UnitStart::Sure,
                 _ => payload::unit_start(self.codec, &packet.payload),
             };
-            self.begin(seq, time, packet, start, false);
-            self.end_with_packet(now, habits, &mut whole);
-            return true;
+            self.begin(seq, time, packet, start);
+            return self.end_with_packet(now, habits, &mut whole);
         };
         let step = packet.sequence.wrapping_sub(last_seq as u16) as i16;
         if step <= 0 && step > -STALE_WINDOW {
-            return false;
+            return;
         }
         let seq = last_seq + i64::from(step);
         let time = extend_time(last_time, packet.timestamp);
@@ -207,18 +205,18 @@ impl Assembler {
                 }
                 Some(_) => {
                     self.finish(now, seq - 1, habits, &mut whole);
-                    self.begin(seq, time, packet, UnitStart::Sure, false);
+                    self.begin(seq, time, packet, UnitStart::Sure);
                 }
-                None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure, false),
+                None if time != last_time => self.begin(seq, time, packet, UnitStart::Sure),
                 None if self.skipping => {}
                 // A picture ended, and another begins: the sender's clock went back.
                 None if self.ended_in_slice && payload::unit_start(self.codec, &packet.payload) != UnitStart::No => {
-                    self.begin(seq, time, packet, UnitStart::Sure, false);
+                    self.begin(seq, time, packet, UnitStart::Sure);
                 }
                 None => {
                     // The marker came too early, or many units share a timestamp, which is the same to us.
                     habits.end = UnitEnd::NextTimestamp;
-                    self.begin(seq, time, packet, UnitStart::Sure, true);
+                    self.begin(seq, time, packet, UnitStart::Sure);
                 }
             }
         } else {
@@ -229,13 +227,12 @@ impl Assembler {
             // With the old timestamp it is the tail of a unit whose middle is missing.
             let start =
                 if time == last_time { UnitStart::No } else { payload::unit_start(self.codec, &packet.payload) };
-            self.begin(seq, time, packet, start, false);
+            self.begin(seq, time, packet, start);
         }
         self.end_with_packet(now, habits, &mut whole);
-        true
     }
 
-    fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: UnitStart, continuation: bool) {
+    fn begin(&mut self, seq: i64, time: i64, packet: RtpPacket, start: UnitStart) {
         self.skipping = start == UnitStart::No;
         if self.skipping {
             self.open = None;
@@ -246,19 +243,7 @@ impl Assembler {
         let len = packet.payload.len();
         packets.push(packet);
         let (first_seq, last_seq, gap, received) = (seq, seq, Gap::None, Duration::ZERO);
-        self.open = Some(Unit {
-            time,
-            first_seq,
-            last_seq,
-            packets,
-            len,
-            keyframe,
-            start,
-            gap,
-            received,
-            continuation,
-            hash: None,
-        });
+        self.open = Some(Unit { time, first_seq, last_seq, packets, len, keyframe, start, gap, received, hash: None });
     }
 
     #[inline]

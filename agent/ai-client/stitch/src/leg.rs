@@ -63,23 +63,17 @@ impl LegTrack {
         }
     }
 
-    /// Takes a packet; the number of units that became whole by it, or `None` for a packet that came before.
+    /// Takes a packet; the number of units that became whole by it.
     #[inline]
-    pub(crate) fn push(
-        &mut self,
-        now: Duration,
-        packet: RtpPacket,
-        joining: Joining,
-        habits: &mut Habits,
-    ) -> Option<usize> {
+    pub(crate) fn push(&mut self, now: Duration, packet: RtpPacket, joining: Joining, habits: &mut Habits) -> usize {
         self.active = now;
         let (queue, cost, mut count) = (&mut self.queue, &mut self.queue_cost, 0);
-        let fresh = self.assembler.push(now, packet, joining, habits, |unit| {
+        self.assembler.push(now, packet, joining, habits, |unit| {
             *cost += unit.cost();
             queue.push_back(unit);
             count += 1;
         });
-        fresh.then_some(count)
+        count
     }
 
     pub(crate) fn offsets(&self) -> Option<Offsets> {
@@ -149,17 +143,10 @@ impl LegTrack {
         else {
             return;
         };
-        for at in 0..=last {
-            let Some(unit) = self.pop() else { break };
-            if at == last {
-                counters.duplicates_dropped += 1;
-                self.meet(index, &unit, history);
-            } else if found(self, &unit, None).is_some() {
-                counters.duplicates_dropped += 1;
-            } else {
-                counters.late_dropped += 1;
-            }
+        for _ in 0..last {
+            counters.duplicates_dropped += u64::from(self.pop().is_some_and(|unit| found(self, &unit, None).is_some()));
         }
+        self.meet(index, history, counters);
     }
 
     /// Called when another leg's unit was emitted: drops it here, with all before it.
@@ -169,15 +156,10 @@ impl LegTrack {
         let index = history.next_index() - 1;
         self.take_hashes(first);
         let Some(at) = self.queue.iter().rposition(|unit| self.is_same(unit, index, emitted, history)) else { return };
-        for position in 0..=at {
-            let Some(unit) = self.pop() else { break };
-            if position == at {
-                counters.duplicates_dropped += 1;
-                self.meet(index, &unit, history);
-            } else {
-                counters.late_dropped += 1;
-            }
+        for _ in 0..at {
+            self.pop();
         }
+        self.meet(index, history, counters);
     }
 
     /// `unit` of this leg is the emitted unit at `index`. The time alone does not say so, since a clock that goes back gives
@@ -205,8 +187,10 @@ impl LegTrack {
         }
     }
 
-    /// `unit` of this leg is the emitted unit at `index`: the sequence offset is read off it again.
-    fn meet(&mut self, index: u64, unit: &Unit, history: &History) {
+    /// The front of the queue is the emitted unit at `index`: it is dropped, and the sequence offset read off it again.
+    fn meet(&mut self, index: u64, history: &History, counters: &mut Counters) {
+        let Some(unit) = self.pop() else { return };
+        counters.duplicates_dropped += 1;
         self.met = Some(index);
         if let (LegState::Aligned(offsets), Some(emitted)) = (&mut self.place, history.get(index)) {
             let seq = emitted.last_seq - unit.last_seq;

@@ -45,12 +45,11 @@ impl Stitch {
         key
     }
 
-    /// The next packet of a leg, in the order in which the connection gave it.
+    /// The next packet of a leg, in the order in which the connection gave it. One of an unknown leg or track does nothing.
     #[inline]
     pub fn push(&mut self, now: Duration, leg: LegKey, track: TrackId, packet: RtpPacket) {
-        match self.tracks.get_mut(track.0) {
-            Some(track) => track.push(now, leg, packet, &mut self.sink),
-            None => self.sink.counters.stray_packets += 1,
+        if let Some(track) = self.tracks.get_mut(track.0) {
+            track.push(now, leg, packet, &mut self.sink);
         }
         if !self.uncovered.is_empty() {
             self.say_covered(now);

@@ -49,15 +49,11 @@ impl Track {
 
     #[inline]
     pub(crate) fn push(&mut self, now: Duration, key: LegKey, packet: RtpPacket, sink: &mut Sink) {
-        let Some(at) = self.legs.iter().position(|leg| leg.key == key && !leg.closed) else {
-            sink.counters.stray_packets += 1;
-            return;
-        };
+        let Some(at) = self.legs.iter().position(|leg| leg.key == key && !leg.closed) else { return };
         let joining = if self.legs[at].assembler.last().is_none() { self.joining(at, now) } else { Joining::default() };
-        match self.legs[at].push(now, packet, joining, &mut self.habits) {
-            None => sink.counters.stray_packets += 1,
-            Some(0) => {}
-            Some(units) => self.units_came(now, at, units, sink),
+        let units = self.legs[at].push(now, packet, joining, &mut self.habits);
+        if units > 0 {
+            self.units_came(now, at, units, sink);
         }
     }
 
@@ -127,7 +123,6 @@ impl Track {
         for leg in &mut self.legs {
             if leg.front_is_late(&self.history) {
                 leg.pop();
-                sink.counters.late_dropped += 1;
                 return true;
             }
         }
@@ -185,12 +180,10 @@ impl Track {
         sink.outputs.push_back(Output::Unit(AccessUnit {
             track: self.id,
             rtp_time: time,
-            index,
             keyframe: unit.keyframe,
             packets,
             leg: key,
             received,
-            continuation: unit.continuation,
         }));
         for other in (0..self.legs.len()).filter(|other| *other != at) {
             match self.legs[other].place {

@@ -103,10 +103,9 @@ pub enum Output {
 pub struct AccessUnit {
     pub track: TrackId,
     /// Extended RTP timestamp in output space (that of the first leg, unwrapped), in ticks of the track's clock. Unique
-    /// on its track unless the camera's clock goes back; with B-frames it runs backwards, since units come in decode order.
+    /// on its track unless the camera's clock goes back, or its sender sets the marker too early: that cuts one unit in two, after
+    /// which the track trusts no marker. With B-frames it runs backwards, since units come in decode order.
     pub rtp_time: i64,
-    /// Position on its track in decode order, from 0, counting emitted units.
-    pub index: u64,
     /// A decoder can start here: H.264 NAL unit type 5, H.265 types 16 to 21; always true for [`Codec::Other`].
     pub keyframe: bool,
     /// The packets, unchanged, in their leg's own sequence and timestamp space.
@@ -115,9 +114,6 @@ pub struct AccessUnit {
     pub leg: LegKey,
     /// When its last packet came, on the caller's clock.
     pub received: Duration,
-    /// The rest of the unit emitted just before, with the same `rtp_time`: a sender set the marker too early. After the
-    /// first such unit the track no longer trusts markers, so this happens once.
-    pub continuation: bool,
 }
 
 impl AccessUnit {
@@ -169,10 +165,6 @@ pub struct Counters {
     pub lost_packets: u64,
     /// Units that came again on another leg, and were dropped.
     pub duplicates_dropped: u64,
-    /// Units that came after their loss had been declared, and were dropped.
-    pub late_dropped: u64,
     /// Units dropped because a leg's buffer was full.
     pub overflow_dropped: u64,
-    /// Packets that came twice on one leg, or for an unknown leg or track.
-    pub stray_packets: u64,
 }

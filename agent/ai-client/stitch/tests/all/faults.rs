@@ -242,8 +242,6 @@ fn a_leg_that_cannot_be_placed_is_switched_to_at_a_keyframe_and_said_to_be_unpro
     assert!(units[entry].keyframe && units[entry].rtp_time == switch.before);
     assert!(units[entry - 1].rtp_time < switch.before, "output time goes on");
     assert!(units[entry..].iter().all(|unit| Some(unit.leg) == new), "and the old leg is not returned to");
-    let indices: Vec<u64> = units.iter().map(|unit| unit.index).collect();
-    assert_eq!(indices, (0..units.len() as u64).collect::<Vec<_>>());
 }
 
 #[test]
@@ -354,8 +352,8 @@ fn markers_in_mid_unit_cost_one_unit_in_two_parts_and_no_more() {
     }
     let run = run(&source, &[leg(0, 0), leg(3_000, 80)], &[], StitchConfig::default(), ms(0));
     let units: Vec<_> = run.units(0).map(|(_, unit)| unit).collect();
-    assert_eq!(units.iter().filter(|unit| unit.continuation).count(), 1);
-    assert!(units[1].continuation && units[1].rtp_time == units[0].rtp_time);
+    assert_eq!(units.windows(2).filter(|pair| pair[0].rtp_time == pair[1].rtp_time).count(), 1);
+    assert_eq!(units[1].rtp_time, units[0].rtp_time);
     // The last one waits for the next timestamp, for ever.
     assert_eq!(units.len(), source.tracks[0].units.len());
     assert_eq!(run.counters.handovers, 1);
@@ -388,7 +386,7 @@ fn a_source_that_restarts_on_its_connection_goes_on_after_a_loss_of_unknown_size
 }
 
 #[test]
-fn unknown_legs_and_tracks_are_counted_and_ignored() {
+fn unknown_legs_and_tracks_are_ignored() {
     let mut stitch = Stitch::new(vec![Kind::H264.track()], StitchConfig::default());
     let leg: LegKey = stitch.open_leg(ms(0));
     let packet = RtpPacket { sequence: 1, timestamp: 1, marker: true, payload: Bytes::from_static(&[0x65, 0x80]) };
@@ -397,5 +395,4 @@ fn unknown_legs_and_tracks_are_counted_and_ignored() {
     stitch.close_leg(ms(0), leg);
     stitch.push(ms(0), leg, TrackId(0), packet);
     assert!(stitch.poll().is_none());
-    assert_eq!(stitch.counters().stray_packets, 2);
 }
