@@ -219,19 +219,19 @@ pub struct ParameterSets {
 impl ParameterSets {
     /// One by one, without start codes.
     pub fn nal_units(&self) -> impl Iterator<Item = Bytes> {
-        nal_units(&self.annex_b).map(|unit| self.annex_b.slice_ref(unit))
+        starts(&self.annex_b).filter_map(first_unit).map(|unit| self.annex_b.slice_ref(unit))
     }
 }
 
-/// Between start codes of three bytes or four; a NAL unit never ends in a zero byte.
-fn nal_units(annex_b: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let starts: Vec<usize> =
-        annex_b.windows(3).enumerate().filter(|(_, w)| *w == [0, 0, 1]).map(|(at, _)| at + 3).collect();
-    let ends: Vec<usize> = starts.iter().skip(1).map(|start| start - 3).chain([annex_b.len()]).collect();
-    starts.into_iter().zip(ends).filter_map(|(start, end)| {
-        let unit = &annex_b[start..end];
-        Some(&unit[..unit.iter().rposition(|byte| *byte != 0)? + 1])
-    })
+/// All that follows each start code, of three bytes or four; never nothing.
+fn starts(annex_b: &[u8]) -> impl Iterator<Item = &[u8]> {
+    annex_b.windows(4).enumerate().filter(|(_, w)| w[..3] == [0, 0, 1]).map(|(at, _)| &annex_b[at + 3..])
+}
+
+/// Up to the next start code; a NAL unit never ends in a zero byte.
+fn first_unit(rest: &[u8]) -> Option<&[u8]> {
+    let unit = &rest[..rest.windows(3).position(|w| w == [0, 0, 1]).unwrap_or(rest.len())];
+    Some(&unit[..unit.iter().rposition(|byte| *byte != 0)? + 1])
 }
 
 /// The bytes of an access unit as the application gets them, and a keyframe's parameter sets. `sets` are those that a
@@ -253,10 +253,7 @@ pub(crate) fn data(
     if !keyframe {
         return (Data::AnnexB(bytes), None);
     }
-    let in_frame = has_sps(codec, &bytes);
-    if let Some(found) = parameter_sets(codec, &bytes).filter(|found| in_frame && found != sets) {
-        *sets = found;
-    }
+    let in_frame = note_parameter_sets(codec, &bytes, sets);
     let of_frame = (!sets.is_empty()).then(|| ParameterSets { annex_b: sets.clone(), in_frame });
     if as_packets {
         return (payloads(), of_frame);
@@ -273,27 +270,18 @@ pub(crate) fn data(
     (Data::AnnexB(whole.freeze()), of_frame)
 }
 
-/// The parameter sets before the first slice, when a decoder can start with them.
-fn parameter_sets(codec: Codec, annex_b: &[u8]) -> Option<Bytes> {
-    let (needed, slices): (&[u8], _) = match codec {
-        Codec::H265 => (&[33, 34], 0..=31),
-        _ => (&[7, 8], 1..=5),
-    };
-    // Found one by one: the slices, which are nearly all of it, are not searched.
-    let mut starts = annex_b.windows(4).enumerate().filter(|(_, w)| *w == START).map(|(at, _)| at).peekable();
-    let (mut found, mut kinds) = (BytesMut::new(), Vec::new());
-    while let Some(start) = starts.next() {
-        let kind = nal_type(codec, *annex_b.get(start + 4)?);
-        if slices.contains(&kind) {
-            break;
-        }
-        let unit = &annex_b[start..starts.peek().copied().unwrap_or(annex_b.len())];
-        if needed.contains(&kind) || codec == Codec::H265 && kind == 32 {
-            found.put_slice(unit);
-            kinds.push(kind);
-        }
+/// The parameter sets before the first slice become `sets`, when a decoder can start with them. Whether an SPS is among them.
+fn note_parameter_sets(codec: Codec, annex_b: &[u8], sets: &mut Bytes) -> bool {
+    let (sps, pps, all, slices) = if codec == Codec::H265 { (33, 34, 32..=34, 0..=31) } else { (7, 8, 7..=8, 1..=5) };
+    let kind = |unit: &[u8]| nal_type(codec, unit[0]);
+    // The slices, which are nearly all of it, are not searched.
+    let before = starts(annex_b).take_while(|rest| !slices.contains(&kind(rest)));
+    let found: Vec<&[u8]> = before.filter(|rest| all.contains(&kind(rest))).filter_map(first_unit).collect();
+    let has = |wanted| found.iter().any(|unit| kind(unit) == wanted);
+    if has(sps) && has(pps) {
+        *sets = found.iter().flat_map(|unit| START.iter().chain(*unit)).copied().collect();
     }
-    needed.iter().all(|kind| kinds.contains(kind)).then(|| found.freeze())
+    has(sps)
 }
 
 /// Start code of a NAL unit, as the stitch writes it.
@@ -305,16 +293,6 @@ const fn nal_type(codec: Codec, byte: u8) -> u8 {
         Codec::H265 => (byte >> 1) & 0x3f,
         _ => byte & 0x1f,
     }
-}
-
-/// Whether a sequence parameter set (H.264 type 7, H.265 type 33) comes before the first slice.
-fn has_sps(codec: Codec, annex_b: &[u8]) -> bool {
-    let (sps, slices) = match codec {
-        Codec::H265 => (33, 0..=31),
-        _ => (7, 1..=5),
-    };
-    let types = annex_b.windows(4).filter(|w| w[..3] == [0, 0, 1]).map(|w| nal_type(codec, w[3]));
-    types.take_while(|kind| !slices.contains(kind)).any(|kind| kind == sps)
 }
 
 /// Bytes that an access unit delimiter (H.264 type 9, H.265 type 35) takes at the start.
@@ -338,10 +316,22 @@ mod tests {
 
     #[test]
     fn parameter_sets_are_found_only_before_the_first_slice() {
+        let has_sps = |codec, bytes: &[u8]| note_parameter_sets(codec, bytes, &mut Bytes::new());
         assert!(has_sps(Codec::H264, &annex_b(&[&[0x09, 0xf0], &[0x67, 1], &[0x68, 2], &[0x65, 3]])));
         assert!(!has_sps(Codec::H264, &annex_b(&[&[0x65, 0x67], &[0x67, 1]])));
         assert!(has_sps(Codec::H265, &annex_b(&[&[0x40, 1, 0], &[0x42, 1, 0], &[0x26, 1, 9]])));
         assert!(!has_sps(Codec::H265, &annex_b(&[&[0x26, 1, 9]])));
+    }
+
+    #[test]
+    fn parameter_sets_are_kept_alone_behind_start_codes_of_either_length() {
+        let frame =
+            annex_b(&[&[0x46, 1, 0x50], &[0x40, 1, 5, 0, 0, 1, 0x42, 1, 6], &[0x44, 1, 7], &[0x4e, 1, 8], &[0x26, 1]]);
+        let mut sets = ParameterSets { annex_b: Bytes::new(), in_frame: true };
+        assert!(note_parameter_sets(Codec::H265, &frame, &mut sets.annex_b));
+        let units = [&[0x40, 1, 5][..], &[0x42, 1, 6], &[0x44, 1, 7]];
+        assert_eq!(sets.annex_b, annex_b(&units));
+        assert_eq!(sets.nal_units().collect::<Vec<_>>(), units);
     }
 
     #[test]
