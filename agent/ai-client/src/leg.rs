@@ -425,17 +425,25 @@ fn matched(offered: &[Track], wanted: &[Track]) -> Result<Vec<Option<usize>>, Le
         let nth = taken.entry(&want.media).or_default();
         let offer = offered.iter().enumerate().filter(|(_, offer)| offer.media == want.media).nth(*nth);
         *nth += 1;
-        match offer {
-            Some((at, offer)) if offer.encoding == want.encoding && offer.clock_rate == want.clock_rate => {
-                found[at] = Some(index);
-            }
-            other => {
-                let got = other.map_or_else(|| "nothing".to_owned(), |(_, offer)| offer.to_string());
-                return Err(LegError::OtherTracks(format!("{want} expected, {got} found")));
-            }
-        }
+        let (want, got) = (format_of(want), offer.map_or_else(|| "nothing".to_owned(), |(_, offer)| format_of(offer)));
+        let Some((at, _)) = offer.filter(|_| got == want) else {
+            return Err(LegError::OtherTracks(format!("{want} expected, {got} found")));
+        };
+        found[at] = Some(index);
     }
     Ok(found)
+}
+
+/// What a decoder is set up with, in words that are alike however a server writes it. Frames of sound do not say it themselves: it has
+/// channels (RFC 8866, section 6.6), and AAC a `config` (RFC 3640, section 4.1).
+fn format_of(track: &Track) -> String {
+    if track.media != "audio" {
+        return track.to_string();
+    }
+    let channels = track.rtpmap.as_deref().and_then(|rtpmap| rtpmap.split('/').nth(2)).unwrap_or("1");
+    let fmtp = track.fmtp.as_deref().unwrap_or_default().to_ascii_lowercase();
+    let config = fmtp.split([';', ' ']).find(|pair| pair.starts_with("config=")).unwrap_or("no config");
+    format!("{track} (channels={channels}, {config})")
 }
 
 #[cfg(test)]
@@ -516,6 +524,26 @@ mod tests {
             [track("audio", "opus"), track("application", "meta"), track("video", "h264"), track("audio", "pcma")];
         assert_eq!(matched(&offered, &wanted).ok(), Some(vec![Some(1), None, Some(0), Some(2)]));
         assert_eq!(matched(&offered, &[]).ok(), Some(vec![Some(0), Some(1), Some(2), Some(3)]));
+    }
+
+    #[test]
+    fn sound_that_needs_another_decoder_is_refused_and_the_same_in_other_words_is_not() {
+        let sound = |encoding, rtpmap: Option<&str>, fmtp: Option<&str>| Track {
+            rtpmap: rtpmap.map(str::to_owned),
+            fmtp: fmtp.map(str::to_owned),
+            ..track("audio", encoding)
+        };
+        let aac = |fmtp| sound("mpeg4-generic", Some("mpeg4-generic/48000/2"), Some(fmtp));
+        let pcma = |rtpmap| sound("pcma", rtpmap, None);
+        let refusal = |offered, wanted| matched(&[offered], &[wanted]).err().map(|error| error.to_string());
+        let other_profile = refusal(aac("config=0990; mode=AAC-hbr"), aac("config=1190; mode=AAC-hbr"));
+        assert!(other_profile.is_some_and(|why| why.contains("0990") && why.contains("1190")));
+        assert!(refusal(pcma(Some("PCMA/8000/2")), pcma(None)).is_some());
+        assert_eq!(refusal(aac("mode=AAC-hbr;Config=11B0"), aac("config=11b0; profile-level-id=1")), None);
+        assert_eq!(refusal(pcma(Some("PCMA/8000/1")), pcma(None)), None);
+        // Video says it in its frames.
+        let video = |fmtp: &str| Track { fmtp: Some(fmtp.to_owned()), ..track("video", "mp4v-es") };
+        assert_eq!(refusal(video("config=01"), video("config=02")), None);
     }
 
     #[test]
