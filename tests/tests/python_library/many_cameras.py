@@ -67,6 +67,22 @@ def a_slow_program_gets_newer_pictures():
         raise AssertionError("it was closed")
 
 
+def closed_in_its_loop():
+    cameras = mtxfleet.watch(["cam2"])
+    for _ in cameras:
+        cameras.close()
+    with contextlib.suppress(mtxfleet.Closed):
+        iter(cameras)
+        raise AssertionError("it was closed")
+
+    async def in_a_task():
+        cameras = mtxfleet.watch(["cam2"])
+        async for _ in cameras:
+            cameras.close()
+
+    asyncio.run(in_a_task())
+
+
 def every_picture_once(journal):
     """Over two lives, the first of which ends without a word about its last pictures."""
     times = {"cam2": [], "cam3": []}
@@ -170,6 +186,7 @@ if __name__ == "__main__":
     for step in (
         cameras_come_and_go,
         a_slow_program_gets_newer_pictures,
+        closed_in_its_loop,
         one_journal_and_two_programs,
     ):
         begun = time.monotonic()

@@ -189,8 +189,7 @@ class Crew:
         for picture in self._given:
             picture.done()
         self._given = ()
-        if self._over.is_set():
-            raise Closed("the cameras are watched no more; call watch() again")
+        self.refuse_when_over()
         if not self._threads:
             self._start()
         asked = time.monotonic()
@@ -221,6 +220,10 @@ class Crew:
         self._given = pictures if rules is not None and not rules.explicit else ()
         self._left = time.monotonic()
         return pictures
+
+    def refuse_when_over(self) -> None:
+        if self._over.is_set():
+            raise Closed("the cameras are watched no more; call watch() again")
 
     def _wake(self) -> None:
         self._turn.set()

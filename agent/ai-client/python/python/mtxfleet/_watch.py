@@ -8,13 +8,14 @@ import socket
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypedDict, overload
 
 from ._crew import Crew
+from ._native import Closed
 from ._stream import Checkpoints, Stream
 
 if TYPE_CHECKING:
@@ -101,8 +102,9 @@ class Watch:
         """The cameras that are watched now, by name, for their ``state``, ``counters`` and ``metrics``."""
         return {camera.name: camera.stream for camera in self._crew.cameras}
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> Iterator[Batch]:
+        """Batches until it is closed. Raises :class:`Closed` when it was closed before."""
+        return _Loop(self)
 
     def __next__(self) -> Batch:
         pictures = self._crew.next()
@@ -110,8 +112,8 @@ class Watch:
             raise StopIteration
         return Batch(pictures)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncIterator[Batch]:
+        return _Loop(self)
 
     async def __anext__(self) -> Batch:
         """A wait that is cancelled loses nothing: the next one gets what it would have had."""
@@ -138,6 +140,26 @@ class Watch:
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
         await _in_thread(self.close)
+
+
+class _Loop(Iterator[Batch], AsyncIterator[Batch]):
+    """Ends when its watch is closed, also between two batches: in the loop's body, by a signal or by another thread."""
+
+    def __init__(self, watch: Watch) -> None:
+        watch._crew.refuse_when_over()
+        self._watch = watch
+
+    def __next__(self) -> Batch:
+        try:
+            return next(self._watch)
+        except Closed:
+            raise StopIteration from None
+
+    async def __anext__(self) -> Batch:
+        try:
+            return await anext(self._watch)
+        except Closed:
+            raise StopAsyncIteration from None
 
 
 def watch(
