@@ -57,9 +57,10 @@ async fn browsers_are_cut_once_by_a_drain_and_come_back_through_the_same_url() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cameras_and_viewers_notice_neither_an_upgrade_of_their_balancer_nor_drains_behind_it() {
-    let drains = [Role::Ingestion, Role::Distribution].map(|role| (Event::Drain, role));
-    last_hop::nobody_notices_an_upgrade_nor(best_server().await, &drains).await.expect("nobody is cut off");
+async fn cameras_and_viewers_notice_neither_an_upgrade_of_their_balancer_nor_drains_nor_a_frozen_owner_behind_it() {
+    let events =
+        [(Event::Drain, Role::Ingestion), (Event::Drain, Role::Distribution), (Event::Freeze, Role::Ingestion)];
+    last_hop::nobody_notices_an_upgrade_nor(best_server().await, &events).await.expect("nobody is cut off");
 }
 
 #[test]
