@@ -8,13 +8,16 @@ use mtxfleet_leader::cloud::CloudError;
 
 use crate::aws::Aws;
 
+/// Of an agent's HTTP API, by default. Whoever asks there holds no stream, and asks again.
+const AGENTS_PORT: i32 = 8780;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetGroup {
     pub name: String,
     arn: String,
     /// Its targets are addresses, and not instances.
     by_address: bool,
-    /// Of a network load balancer, which sends newcomers for a while after it was told not to.
+    /// Of a network load balancer, which sends newcomers to streams for a while after it was told not to.
     pub lags: bool,
 }
 
@@ -48,7 +51,8 @@ impl Aws {
             name: group.target_group_name().unwrap_or_default().to_owned(),
             arn: group.target_group_arn().unwrap_or_default().to_owned(),
             by_address: group.target_type() == Some(&TargetTypeEnum::Ip),
-            lags: !group.protocol().is_some_and(|protocol| protocol.as_str().starts_with("HTTP")),
+            lags: group.port() != Some(AGENTS_PORT)
+                && !group.protocol().is_some_and(|protocol| protocol.as_str().starts_with("HTTP")),
         });
         Ok(groups.collect())
     }

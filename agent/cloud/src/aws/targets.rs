@@ -163,13 +163,10 @@ impl Targets {
 
     /// Until when newcomers may be sent to this machine, which is to be out of its groups since then. `None`: that is not known yet.
     fn newcomers_until(&self, since: Instant) -> Option<Instant> {
-        let until = |target: &Target| match target.out_since {
-            Some(out) if !target.group.lags => out,
-            // After so long none are, whatever AWS does not say.
-            out => out.unwrap_or(since) + NEWCOMERS,
-        };
+        // After so long none are, whatever AWS does not say. Only a group that lags counts: a drain takes no wait back.
+        let until = |target: &Target| target.group.lags.then(|| target.out_since.unwrap_or(since) + NEWCOMERS);
         match &self.known {
-            Some(known) => Some(known.iter().map(until).max().unwrap_or(since)),
+            Some(known) => Some(known.iter().filter_map(until).max().unwrap_or(since)),
             None => (since.elapsed() >= NEWCOMERS).then_some(since),
         }
     }

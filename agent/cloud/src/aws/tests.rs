@@ -270,6 +270,28 @@ async fn target_groups_follow_the_word_and_a_drained_machine_stays_while_newcome
 }
 
 #[tokio::test]
+async fn a_drain_waits_for_no_newcomers_of_an_application_load_balancer_nor_of_one_that_leads_to_the_agent() {
+    for (protocol, port) in [("HTTP", 8888), ("TCP", 8780)] {
+        let cloud = Cloud::start().await;
+        let (side, mut events) = launched(&cloud, "InService").await;
+        let targets = format!(
+            "<TargetGroups><member><TargetGroupArn>arn:a</TargetGroupArn><TargetGroupName>a</TargetGroupName>
+             <Protocol>{protocol}</Protocol><Port>{port}</Port></member></TargetGroups>"
+        );
+        cloud.always("DescribeTargetGroups", targets);
+        cloud.always(TARGET_HEALTH, target("healthy"));
+        side.target_groups.set_word(BalancerWord::Drain);
+        // The first counts: a drain takes no wait back.
+        let left = loop {
+            if let Event::NewcomersSent(left) = next(&mut events).await {
+                break left;
+            }
+        };
+        assert_eq!(left, Duration::ZERO, "{protocol} at {port}");
+    }
+}
+
+#[tokio::test]
 async fn a_drained_machine_that_its_group_puts_back_into_a_target_group_is_taken_out_again() {
     let cloud = Cloud::start().await;
     let (side, mut events) = launched(&cloud, "InService").await;
