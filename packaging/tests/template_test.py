@@ -11,6 +11,15 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent.parent
 TEMPLATE = (ROOT / "packaging/aws/fleet.yaml").read_text()
 
+SYSTEMCTL = """#!/bin/sh
+case "$*" in
+    "is-enabled $MASKED") echo masked; exit 1 ;;
+    *"$MASKED"*) exit 1 ;;
+    *) echo "$*" ;;
+esac
+"""
+"""It says what it does, and refuses whatever is asked for a masked unit."""
+
 
 def resource(name: str) -> str:
     """Its lines in the template."""
@@ -221,6 +230,20 @@ class Units(unittest.TestCase):
             if "\nRestart=" in unit:
                 for verb in ["try-restart", "(stop|kill)"] + ["enable"] * ("[Install]" in unit):
                     self.assertTrue(re.search(f" {verb} .*{file.name}", scripts), f"{verb} {file.name}")
+
+    def test_a_unit_that_is_masked_keeps_the_package_from_nothing_else(self) -> None:
+        for masked in ("mtxfleet-logs.service", "mtxfleet-lb.service", "mediamtx-restart.path"):
+            with tempfile.TemporaryDirectory() as folder:
+                script = (ROOT / "packaging/debian/postinst").read_text()
+                script = script.replace("/run/systemd/system", folder).replace("/etc/", f"{folder}/")
+                for name in ("systemd-sysusers", "chown", "chmod", "systemctl"):
+                    (Path(folder) / name).write_text(SYSTEMCTL if name == "systemctl" else "#!/bin/sh\n")
+                    (Path(folder) / name).chmod(0o755)
+                command, environment = ["/bin/sh", "-c", script, "-", "configure"], {"PATH": folder, "MASKED": masked}
+                done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+                self.assertEqual(done.returncode, 0, masked)
+                for verb in ("enable", "try-restart"):
+                    self.assertRegex(done.stdout, f"{verb} .*mtxfleet.service")
 
 
 if __name__ == "__main__":
