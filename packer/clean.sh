@@ -3,7 +3,8 @@
 set -eu
 
 # Node, secrets, state and recordings: the next machine is another node.
-find /etc/mtxfleet /var/lib/mtxfleet /etc/mtxfleet-lb /var/lib/mtxfleet-lb /var/lib/mtxfleet-balancer /var/lib/mediamtx -mindepth 1 -delete 2>/dev/null || true
+find /etc/mtxfleet /var/lib/mtxfleet /etc/mtxfleet-lb /var/lib/mtxfleet-lb /var/lib/mtxfleet-balancer /var/lib/mediamtx \
+    /var/lib/private/mtxfleet-logs -mindepth 1 -delete 2>/dev/null || true
 rm -f /etc/ssh/ssh_host_*_key /etc/ssh/ssh_host_*_key.pub /var/lib/dbus/machine-id /var/lib/systemd/random-seed
 # cloud-init writes the users' keys on the next machine.
 if command -v cloud-init >/dev/null; then

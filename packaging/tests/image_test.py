@@ -31,6 +31,7 @@ OF_ONE_MACHINE = {
     "/etc/mtxfleet/agent.toml": "node.role = 'ingestion'",
     "/etc/mtxfleet/distribution/cluster.key": KEY,
     "/var/lib/mtxfleet/drain.json": "{}",
+    "/var/lib/private/mtxfleet-logs/cursor": "s=1;i=1",
     "/var/lib/mediamtx/recordings/cam1/a.mp4": "frames",
     "/etc/ssh/ssh_host_ed25519_key": "a key",
     "/root/.ssh/authorized_keys": "a key",
@@ -480,6 +481,37 @@ class Package(OnMachines):
             "test ! -e /etc/mtxfleet && test ! -e /var/lib/mtxfleet && test -e /var/lib/mediamtx/recordings/cam1"
         )
         self.assertEqual(machine.run("find /etc/systemd /usr/lib/systemd -name '*mtxfleet*' -o -name 'mediamtx*'"), "")
+
+    def test_the_journal_is_sent_through_an_upgrade_and_until_the_package_is_removed(self) -> None:
+        machine = self.machine(1, {"/root/cloudwatch.py": (Path(__file__).parent / "cloudwatch.py").read_text()})
+        machine.boot()
+        self.wait_up(machine)
+        self.assertEqual(machine.run("systemctl is-enabled mtxfleet-logs"), "enabled\n")
+        self.assertEqual(process(machine, "mtxfleet-logs"), "0", "it has no group")
+        machine.run("systemd-run python3 /root/cloudwatch.py /root/url /root/sent")
+        url = wait_for("the stand-in to listen", lambda: machine.tries("grep . /root/url")).strip()
+        where = f"MTXFLEET_ASKS_THIS_MACHINE_ONLY=true AWS_EC2_METADATA_SERVICE_ENDPOINT={url} AWS_ENDPOINT_URL={url}"
+        drop_in = "/run/systemd/system/mtxfleet-logs.service.d"
+        machine.run(f"mkdir -p {drop_in} && cat >{drop_in}/test.conf", f"[Service]\nEnvironment={where}\n")
+        machine.run("echo GROUP=berlin >/etc/mtxfleet/logs.conf && systemctl daemon-reload")
+        machine.run("systemctl start mtxfleet-logs")
+
+        def is_sent(line: str) -> None:
+            machine.run(f"echo {line} | systemd-cat")
+            wait_for(f"{line} to be sent", lambda: machine.tries(f"grep {line} /root/sent"))
+
+        is_sent("before-the-upgrade")
+        wait_for("its cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor"))
+        before = process(machine, "mtxfleet-logs")
+        machine.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
+        machine.run("systemctl mask mtxfleet-lb && dpkg --install /root/mtxfleet.deb")
+        self.assertNotIn(process(machine, "mtxfleet-logs"), ("0", before))
+        is_sent("after-the-upgrade")
+
+        machine.run("dpkg --remove mtxfleet")
+        self.assertEqual(process(machine, "mtxfleet-logs"), "0")
+        machine.run("dpkg --purge mtxfleet")
+        self.assertEqual(machine.run("find /var/lib /etc/systemd -name 'mtxfleet-logs*'"), "")
 
     def test_a_machine_that_is_turned_off_drains_its_node_first_and_serves_again_when_it_is_back(self) -> None:
         machine = self.started()
