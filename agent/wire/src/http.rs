@@ -269,8 +269,8 @@ pub enum DrainRefusal {
         "the drain is in cleanup and cannot be cancelled; `mtxfleet undrain` brings the node back when it has ended"
     )]
     TooLate,
-    /// It is drained, and the cloud was told to end its instance.
-    #[error("the cloud was told to end its instance; where one is needed, the orchestrator launches another")]
+    /// Its cloud ends its instance, or has it in standby.
+    #[error("the cloud ends its instance, or has it in standby; out of standby it serves again by itself")]
     InstanceEnds,
 }
 
