@@ -39,7 +39,7 @@ pub mod simulation;
 mod fixtures;
 
 pub use fleet_view::{Fleet, Member, Peer};
-pub use node_view::Assessed;
+pub use node_view::{Assessed, full_at};
 pub use note::Note;
 pub use orchestrator::{Manner, Orchestrator, Steered};
 pub use own_report::OwnReport;

@@ -33,6 +33,16 @@ impl<'a> Assessed<'a> {
     }
 }
 
+/// So many cameras or readers are one node's: by `rules`, or else as is usual for the role.
+pub fn full_at(role: Role, rules: &[MetricRule]) -> (Metric, f64) {
+    let (usual, metric) = match role {
+        Role::Ingestion => (crate::ingestion_orchestrator::policy(), Metric::Cameras),
+        Role::Distribution => (crate::distribution_orchestrator::policy(), Metric::Readers),
+    };
+    let rule = rules.iter().chain(&usual.metrics).find(|rule| rule.metric == metric);
+    (metric, rule.map_or(f64::INFINITY, |rule| rule.per_node))
+}
+
 /// `None` for a node of the other role, or one that is gone. Nodes that say nothing of themselves yet are launching. What no
 /// report says (who orchestrates, whom the cloud keeps, who is to be replaced) is for the caller to add.
 pub(crate) fn node(role: Role, seen: Assessed<'_>, metrics: &[MetricRule]) -> Option<NodeView> {

@@ -31,6 +31,7 @@ pub fn settings(role: Role) -> NodeSettings {
         id: id("me"),
         facts: facts("me", role),
         capacity: Bitrate(1_000_000_000),
+        full_at: mtxfleet_leader::full_at(role, &[]),
         minimum: 2,
         anonymous_rtsp: AnonymousRtsp::Worker,
         min_disk_free: 1,

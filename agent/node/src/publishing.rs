@@ -121,8 +121,8 @@ impl Publishing {
         }
         if std::mem::replace(&mut self.said.served_at, view.fleet.version()) != view.fleet.version() {
             let serving = view.fleet.others_serving(view.role());
-            let full = of.sizing.full_at(view.role());
-            let zones = zones::served(&view.settings.facts.zone, serving, full, &self.said.served_zones);
+            let zones =
+                zones::served(&view.settings.facts.zone, serving, view.settings.full_at, &self.said.served_zones);
             if zones != self.said.served_zones {
                 out.push(Effect::ServedZones(zones.clone()));
                 self.said.served_zones = zones;

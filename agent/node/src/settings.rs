@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mediamtx_config::Network;
 use mtxfleet_leader::Orchestrator;
+use mtxfleet_leader::engine::Metric;
 use mtxfleet_leader::health::replacement::ReplaceSettings;
 use mtxfleet_wire::{Bitrate, NodeFacts, NodeId};
 
@@ -22,6 +23,8 @@ pub struct NodeSettings {
     pub facts: NodeFacts,
     /// Outbound bits per second it is meant to carry at most.
     pub capacity: Bitrate,
+    /// So many cameras or readers are one node's, with orchestrators or without.
+    pub full_at: (Metric, f64),
     /// Nodes of this role that must stay in service when one is drained.
     pub minimum: u32,
     pub anonymous_rtsp: AnonymousRtsp,

@@ -24,12 +24,10 @@ use std::time::Duration;
 
 use mtxfleet_leader::election::{Duty, Election, LeaseAnswer};
 use mtxfleet_leader::ending::WhenDrained;
-use mtxfleet_leader::engine::{Condition, Metric, NodeView, Outcome};
+use mtxfleet_leader::engine::{Condition, NodeView, Outcome};
 use mtxfleet_leader::health::{cut_off, looks_split};
 use mtxfleet_leader::term_check::FencedAnswer;
-use mtxfleet_leader::{
-    Assessed, Manner, Member, Note, Orchestrator, OwnReport, Steered, distribution_orchestrator, ingestion_orchestrator,
-};
+use mtxfleet_leader::{Assessed, Manner, Member, Note, Orchestrator, OwnReport, Steered};
 use mtxfleet_wire::{DecisionEffect, Liveness, Mono, NodeId, NodeState, Role, RunId, Terms, TermsReport, Token};
 
 use super::effect::Effect;
@@ -118,17 +116,6 @@ impl Sizing {
 
     pub fn is_dry(&self) -> bool {
         self.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.policy().dry_run)
-    }
-
-    /// So many cameras or readers are one node's.
-    pub fn full_at(&self, role: Role) -> (Metric, f64) {
-        let (usual, metric) = match role {
-            Role::Ingestion => (ingestion_orchestrator::policy(), Metric::Cameras),
-            Role::Distribution => (distribution_orchestrator::policy(), Metric::Readers),
-        };
-        let own = self.orchestrator.iter().flat_map(|orchestrator| &orchestrator.policy().metrics);
-        let rule = own.chain(&usual.metrics).find(|rule| rule.metric == metric);
-        (metric, rule.map_or(f64::INFINITY, |rule| rule.per_node))
     }
 
     /// Whether the fleet has machines of a role launched by itself.

@@ -21,14 +21,17 @@ pub struct Policies {
 }
 
 impl Policies {
+    pub const fn of(&self, role: Role) -> &Policy {
+        match role {
+            Role::Ingestion => &self.ingestion,
+            Role::Distribution => &self.distribution,
+        }
+    }
+
     /// # Panics
     /// Never: the policies were checked when they were read.
     pub fn orchestrator(&self, role: Role) -> Orchestrator {
-        let policy = match role {
-            Role::Ingestion => &self.ingestion,
-            Role::Distribution => &self.distribution,
-        };
-        Orchestrator::new(role, policy.clone()).expect("the policy was checked when it was read")
+        Orchestrator::new(role, self.of(role).clone()).expect("the policy was checked when it was read")
     }
 
     pub(super) const fn set_dry_run(&mut self, dry_run: bool) {

@@ -64,6 +64,7 @@ pub(super) fn node_settings(config: &Config, facts: NodeFacts, terms: Terms, con
         id: config.node.id.clone(),
         facts: NodeFacts { tls: tls(config), ..facts },
         capacity: config.mediamtx.capacity,
+        full_at: mtxfleet_leader::full_at(config.node.role, &config.policies.of(config.node.role).metrics),
         minimum: config.cluster.minimum(config.node.role),
         anonymous_rtsp: config.mediamtx.rtsp_readers,
         min_disk_free: config.mediamtx.min_disk_free,
@@ -124,7 +125,17 @@ pub(super) fn certificate_files(config: &Config) -> BTreeSet<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Config, certificate_files};
+    use super::*;
+
+    #[test]
+    fn a_node_is_full_by_its_policy_also_without_orchestrators() {
+        let least = include_str!("../../../../docs/ref/agent.toml");
+        let policies = "[distribution]\nreaders_per_node = 7\n";
+        let config = Config::parse(&format!("{least}{policies}"), "agent.toml").expect("valid");
+        let settings =
+            node_settings(&config, NodeFacts::of(config.node.role), Terms::default(), SavedControls::default());
+        assert_eq!((settings.orchestrator.is_some(), settings.full_at.1), (false, 7.0));
+    }
 
     #[test]
     fn certificates_of_the_agent_and_of_its_mediamtx_are_looked_at() {
