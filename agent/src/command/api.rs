@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use futures::future::join_all;
 use mtxfleet_wire::{
-    DrainOrder, DrainRefusal, DrainView, FleetView, HealthView, LoadReport, MemberView, NodeId, OrderedBy, ReloadView,
-    SettingsOrder, SettingsVersion, SettingsView, WorkersView, text_of,
+    DrainOrder, DrainRefusal, DrainView, FleetView, HealthView, Liveness, LoadReport, MemberView, NodeId, OrderedBy,
+    ReloadView, SettingsOrder, SettingsVersion, SettingsView, WorkersView, text_of,
 };
 use reqwest::header::{AUTHORIZATION, RETRY_AFTER};
 use reqwest::{Method, Response, StatusCode};
@@ -19,6 +20,9 @@ use super::init::local;
 
 /// Between two looks at what is waited for.
 pub const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// An agent that starts anew is waited for this long.
+pub const AGENT_AWAY: Duration = Duration::from_secs(30);
 
 /// Which agent to ask, and how to prove that one may change something.
 #[derive(Debug, Clone, clap::Args)]
@@ -181,6 +185,16 @@ impl Api {
         Ok(Self { agent: facts.agent_url(), client: client(facts.tls.agent.clone())?, ..self.clone() })
     }
 
+    /// Asks the agents of all nodes that live at once, and gives what came of each.
+    pub async fn ask_all<T>(
+        &self,
+        ask: impl AsyncFn(Self) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Vec<(NodeId, anyhow::Result<T>)>> {
+        let fleet = self.fleet().await?;
+        let of = async |node: &NodeId| ask(self.within(&fleet, node)?).await;
+        Ok(join_all(living(&fleet).map(async |member| (member.node.clone(), of(&member.node).await))).await)
+    }
+
     /// The fleet's settings: the newest, or this version.
     ///
     /// # Errors
@@ -269,6 +283,10 @@ impl Api {
     }
 }
 
+pub fn living(fleet: &FleetView) -> impl Iterator<Item = &MemberView> {
+    fleet.members.iter().filter(|member| member.liveness == Liveness::Alive)
+}
+
 /// Looks until something is found, `within` this time.
 pub async fn wait_for<T>(within: Duration, look: impl AsyncFn() -> Option<T>) -> Result<T, Elapsed> {
     let looks = async {
@@ -318,7 +336,7 @@ async fn read<T: DeserializeOwned>(response: Response) -> anyhow::Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_wire::{Liveness, NodeFacts, Role, UnixMillis};
+    use mtxfleet_wire::{NodeFacts, Role, UnixMillis};
 
     use super::*;
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use mtxfleet_wire::{FleetView, Liveness, SettingsId, SettingsOrder, SettingsView};
+use mtxfleet_wire::{MemberView, SettingsId, SettingsOrder, SettingsView};
 use tokio::time::Instant;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table};
 
-use super::api::Api;
+use super::api::{Api, living};
 
 /// Others may change them at the same moment, and no more often than this.
 const TRIES: usize = 8;
@@ -59,35 +59,27 @@ pub async fn heard(api: &Api, version: &SettingsId) -> anyhow::Result<Option<Str
         if history.first().is_some_and(|newest| !having.contains(&&newest.version)) {
             return Ok(None);
         }
-        let (lacking, nodes) = lacking(&fleet, &having);
+        let lacking: Vec<String> = living(&fleet).filter_map(|member| lacking(member, &having)).collect();
         if lacking.is_empty() {
-            return Ok(Some(format!("In force on {nodes} node(s).")));
+            return Ok(Some(format!("In force on {} node(s).", living(&fleet).count())));
         }
         if Instant::now() >= until {
-            let all: Vec<String> = lacking.iter().map(|(node, why)| format!("{node} ({why})")).collect();
-            return Ok(Some(format!("Not in force yet on {}.", all.join(", "))));
+            return Ok(Some(format!("Not in force yet on {}.", lacking.join(", "))));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
-/// Nodes that live and have none of these, each with the reason; and how many live.
-fn lacking(fleet: &FleetView, versions: &[&SettingsId]) -> (Vec<(String, &'static str)>, usize) {
-    let mut lacking = Vec::new();
-    let alive: Vec<_> = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive).collect();
-    for member in &alive {
-        let why = match &member.settings {
-            None => "its agent is of an older release",
-            Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => {
-                "has not heard of it"
-            }
-            Some(settings) if settings.refused => "its own agent.toml does not go with it: mtxfleet status",
-            Some(settings) if settings.unwritten => "its mediamtx.yml does not have it: mtxfleet status",
-            Some(_) => continue,
-        };
-        lacking.push((member.node.to_string(), why));
-    }
-    (lacking, alive.len())
+/// Its name with the reason, where none of these is in force there.
+fn lacking(member: &MemberView, versions: &[&SettingsId]) -> Option<String> {
+    let why = match &member.settings {
+        None => "its agent is of an older release",
+        Some(settings) if settings.version.as_ref().is_none_or(|has| !versions.contains(&has)) => "has not heard of it",
+        Some(settings) if settings.refused => "its own agent.toml does not go with it: mtxfleet status",
+        Some(settings) if settings.unwritten => "its mediamtx.yml does not have it: mtxfleet status",
+        Some(_) => return None,
+    };
+    Some(format!("{} ({why})", member.node))
 }
 
 /// For the history.
@@ -135,7 +127,9 @@ pub fn has(tables: &ArrayOfTables, name: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use std::sync::{Arc, Mutex};
+
     use axum::http::StatusCode;
     use axum::routing::get;
     use axum::{Json, Router};
@@ -144,6 +138,33 @@ mod tests {
     use super::*;
     use crate::command::api::AgentAccess;
     use crate::edge::http::example;
+
+    /// The only agent of a fleet with these settings, whose MediaMTX is away; and the settings as they are changed.
+    pub async fn agent(text: &str) -> (AgentAccess, Arc<Mutex<String>>) {
+        let text = Arc::new(Mutex::new(text.to_owned()));
+        let (read, written, version) = (Arc::clone(&text), Arc::clone(&text), SettingsId::new("2-a").expect("valid"));
+        let mut fleet = example::full_snapshot().fleet;
+        fleet.members[0].settings = Some(SettingsReport { version: Some(version.clone()), ..Default::default() });
+        let show = async move || {
+            Json(SettingsView { version: None, text: read.lock().expect("whole").clone(), own: Vec::new() })
+        };
+        let change = async move |Json(SettingsOrder { text, by, why, from, .. })| {
+            *written.lock().expect("whole") = text;
+            Json(SettingsVersion { version, from, at: UnixMillis(1), by, why, lost: false })
+        };
+        let routes = Router::new()
+            .route("/v1/fleet", get(async move || Json(fleet)))
+            .route("/v1/settings", get(show).post(change))
+            .route("/v1/strangers", get(async || StatusCode::SERVICE_UNAVAILABLE));
+        (serve(routes).await, text)
+    }
+
+    async fn serve(routes: Router) -> AgentAccess {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let agent = Some(listener.local_addr().expect("bound").to_string());
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        AgentAccess { agent, token_file: None }
+    }
 
     /// What is said of version `2-a` by an agent that has these, the newest first, each with the one that it was made from.
     async fn said(versions: &[(&str, &str)], of_history: StatusCode) -> Option<String> {
@@ -162,10 +183,7 @@ mod tests {
         let routes = Router::new()
             .route("/v1/fleet", get(async move || Json(fleet)))
             .route("/v1/settings/history", get(async move || (of_history, Json(history))));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let agent = Some(listener.local_addr().expect("bound").to_string());
-        tokio::spawn(async move { axum::serve(listener, routes).await });
-        heard(&Api::new(&AgentAccess { agent, token_file: None }).expect("made"), &id("2-a")).await.expect("told")
+        heard(&Api::new(&serve(routes).await).expect("made"), &id("2-a")).await.expect("told")
     }
 
     #[tokio::test]

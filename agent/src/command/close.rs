@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-use mtxfleet_wire::{Liveness, SettingsView, StrangerView};
+use mtxfleet_wire::{SettingsView, StrangerView};
 use reqwest::Method;
 use toml_edit::{DocumentMut, value};
 
@@ -30,10 +30,11 @@ impl Close {
         let now = api.settings(None).await?;
         let was_open = is_open(&now, &document(&now)?)?;
         let left = strangers(&api).await?;
+        let shown = if left.is_empty() { "Everybody who is connected has a login.\n" } else { &left };
         if !was_open {
-            return say(format!("The fleet is closed.\n{}", shown(&left)));
+            return say(format!("The fleet is closed.\n{shown}"));
         }
-        say(shown(&left))?;
+        say(shown)?;
         if !self.yes && !left.is_empty() && !confirmed()? {
             return Err(Exit::Refused.with(
                 "nothing is changed; `mtxfleet user add` makes logins, and --yes closes the fleet without them",
@@ -54,33 +55,39 @@ impl Close {
     }
 }
 
-/// On all nodes, each with its node.
-async fn strangers(api: &Api) -> anyhow::Result<Vec<(String, StrangerView)>> {
-    let fleet = api.fleet().await?;
-    let mut all = Vec::new();
-    for member in fleet.members.iter().filter(|member| member.liveness == Liveness::Alive) {
-        let here: Vec<StrangerView> =
-            api.within(&fleet, &member.node)?.with_token(Method::GET, "/v1/strangers").await?;
-        all.extend(here.into_iter().map(|stranger| (member.node.to_string(), stranger)));
-    }
-    Ok(all)
-}
-
-fn shown(strangers: &[(String, StrangerView)]) -> String {
-    if strangers.is_empty() {
-        return "Everybody who is connected has a login.\n".to_owned();
-    }
+/// Those of all nodes in words, and each node that does not say who is connected; empty where there is neither.
+async fn strangers(api: &Api) -> anyhow::Result<String> {
     let mut table = Table::new(&["STREAM", "DOES", "FROM", "BY", "AT", "LOGIN"]);
-    for (node, stranger) in strangers {
-        let does = if stranger.publishes { "publishes" } else { "watches" };
-        let login = if stranger.user.is_empty() { "none" } else { &stranger.user };
-        let cells: [&str; 6] = [&stranger.stream, does, &stranger.address, &stranger.protocol, node, login];
-        table.row(cells.map(str::to_owned).to_vec());
+    let (mut heading, mut silent) = (None, String::new());
+    let ask = async |agent: Api| agent.with_token::<Vec<StrangerView>>(Method::GET, "/v1/strangers").await;
+    for (node, answer) in api.ask_all(ask).await? {
+        let here = answer.inspect_err(|error| silent += &format!("{node} does not say who is connected: {error:#}\n"));
+        for StrangerView { stream, publishes, address, protocol, user } in here.unwrap_or_default() {
+            let does = if publishes { "publishes" } else { "watches" };
+            let login = if user.is_empty() { "none".to_owned() } else { user };
+            table.row(vec![stream, does.to_owned(), address, protocol, node.to_string(), login]);
+            heading = Some("These are connected, and get in no more once the fleet is closed:");
+        }
     }
-    format!("These are connected, and get in no more once the fleet is closed:\n\n{table}\n")
+    Ok(heading.map(|heading| format!("{heading}\n\n{table}\n")).unwrap_or_default() + &silent)
 }
 
 fn confirmed() -> anyhow::Result<bool> {
     let is_yes = |line: String| line.trim().eq_ignore_ascii_case("y");
     Ok(std::io::stdin().is_terminal() && input::answer("Close the fleet? [y/N] ")?.is_some_and(is_yes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::changing::tests::agent;
+
+    #[tokio::test]
+    async fn a_node_that_does_not_say_who_is_connected_keeps_no_fleet_open() {
+        let (access, text) = agent("").await;
+        let said = strangers(&Api::new(&access).expect("made")).await.expect("told");
+        assert!(said.starts_with("d1 does not say who is connected: "), "{said}");
+        Close { yes: true, access }.run().await.expect("closed");
+        assert_eq!(*text.lock().expect("whole"), "[access]\nopen = false\n");
+    }
 }

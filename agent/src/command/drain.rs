@@ -8,15 +8,13 @@ use mtxfleet_wire::{
     DrainView, LegEnd, MoveReason, NodeId, Phase,
 };
 
-use super::api::{AgentAccess, Api, LOOK_EVERY, wait_for};
+use super::api::{AGENT_AWAY, AgentAccess, Api, LOOK_EVERY, wait_for};
 use super::exit::Exit;
 use super::output::{say, say_json, tell};
 use crate::config::units;
 
 /// Looks between two lines that differ in figures only: 5 s.
 const FIGURES_EVERY: u32 = 20;
-/// An agent that is restarted in a drain is waited for this long.
-const AGENT_AWAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub struct Drain {

@@ -1,8 +1,7 @@
 //! `mtxfleet forget`: a camera, or a load balancer, was removed for good, and no agent is to miss it any more.
 
 use anyhow::ensure;
-use futures::future::join_all;
-use mtxfleet_wire::{ForgetOrder, Forgotten, Liveness, NodeId, StreamName};
+use mtxfleet_wire::{ForgetOrder, Forgotten, StreamName};
 
 use super::api::{AgentAccess, Api};
 use super::exit::{self, Exit};
@@ -24,15 +23,10 @@ pub struct Forget {
 
 impl Forget {
     pub async fn run(self) -> anyhow::Result<()> {
-        let api = Api::new(&self.access)?;
-        let fleet = api.fleet().await?;
         let order = ForgetOrder { stream: self.name };
-        let ask = async |node: &NodeId| api.within(&fleet, node)?.order::<Forgotten>("/v1/forget", &order).await;
-        let alive = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
-        let nodes: Vec<&NodeId> = alive.map(|member| &member.node).collect();
-        let answers = join_all(nodes.iter().map(|node| ask(node))).await;
+        let ask = async |agent: Api| agent.order::<Forgotten>("/v1/forget", &order).await;
         let (mut answered, mut failed) = (Vec::new(), Vec::new());
-        for (node, answer) in nodes.into_iter().zip(answers) {
+        for (node, answer) in Api::new(&self.access)?.ask_all(ask).await? {
             match answer {
                 Ok(answer) => answered.push(answer),
                 // The camera is there, as all of them see.

@@ -1,14 +1,10 @@
 //! `mtxfleet reload`: an agent reads its configuration again, and what came of it.
 
-use std::time::Duration;
-
 use anyhow::Context as _;
 use mtxfleet_wire::ReloadView;
 
-use super::api::{OfNode, wait_for};
+use super::api::{AGENT_AWAY, OfNode, wait_for};
 use super::output::tell;
-
-const BACK_WITHIN: Duration = Duration::from_secs(30);
 
 /// What has changed is in force at once, but for who the node is and where it listens. A file with an error changes nothing.
 pub async fn run(flags: OfNode) -> anyhow::Result<()> {
@@ -19,7 +15,7 @@ pub async fn run(flags: OfNode) -> anyhow::Result<()> {
         // Sought again: with another cluster key it shows another certificate.
         let back = async || flags.agent().await.ok()?.started().await.ok()?.filter(|now| Some(*now) != before);
         let is_away = || format!("the agent of {} started anew, and is not back; its log says why", view.node);
-        wait_for(BACK_WITHIN, back).await.with_context(is_away)?;
+        wait_for(AGENT_AWAY, back).await.with_context(is_away)?;
     }
     tell(flags.json, &view, words(&view))
 }
