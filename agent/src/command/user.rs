@@ -1,11 +1,12 @@
 //! `mtxfleet user`: who may publish and watch, on all nodes.
 
-use anyhow::{Context as _, bail, ensure};
-use mtxfleet_wire::{FleetView, Liveness, NodeId, Role, SettingsView, UnixMillis};
+use anyhow::{Context as _, ensure};
+use mtxfleet_platform::rfc3339;
+use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
 use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;
 
-use super::api::{AgentAccess, Api};
+use super::api::{AgentAccess, Api, living};
 use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
 use super::{input, table};
@@ -136,22 +137,27 @@ async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<(
     let keep = units::duration(keep).map_err(anyhow::Error::msg).context("--keep")?;
     let secret = new_password()?;
     let hash = password::hash(&secret)?;
-    let until = UnixMillis(Clock::wall().0 + keep.as_millis() as u64).to_rfc3339();
+    let end = UnixMillis(Clock::wall().0 + keep.as_millis() as u64);
+    let until = end.to_rfc3339();
     let renew = |now: &SettingsView, document: &mut DocumentMut| {
         is_open(now, document)?;
         let users = tables(document, "access.user")?;
-        // Of several passwords the one without an end is the newest.
-        let newest = users.iter().find(|user| is_named(user, name) && user.get("until").is_none());
-        let Some(newest) = newest else { bail!("there is no user {name}; `mtxfleet user list` has all") };
-        let mut new = newest.clone();
-        new["password"] = value(&hash);
-        if keep.is_zero() {
-            users.retain(|user| !is_named(user, name));
+        // Of several passwords the newest has an entry without an end, or else the last one.
+        let newest = users.iter().filter(|user| is_named(user, name)).max_by_key(|user| !user.contains_key("until"));
+        let newest = newest.with_context(|| format!("there is no user {name}; `mtxfleet user list` has all"))?.clone();
+        let is_replaced =
+            |user: &Table| !user.contains_key("until") || text(user, "password") == text(&newest, "password");
+        let mut new = Vec::new();
+        for old in users.iter_mut().filter(|user| is_named(user, name) && is_replaced(user)) {
+            new.push(old.clone());
+            if text(old, "until").and_then(rfc3339::parse).is_none_or(|its| its > end) {
+                old["until"] = value(&until);
+            }
         }
-        let old = users.iter_mut().filter(|user| is_named(user, name) && user.get("until").is_none());
-        old.for_each(|old| old["until"] = value(&until));
-        users.push(new.clone());
-        Ok(rights(&new))
+        users.retain(|user| !keep.is_zero() || !is_named(user, name));
+        new.iter_mut().for_each(|new| new["password"] = value(&hash));
+        users.extend(new);
+        Ok(rights(&newest))
     };
     let ([publishes, watches, _], who) = change(&api, &format!("a new password for {name}"), renew).await?;
     let fleet = api.fleet().await?;
@@ -229,14 +235,9 @@ fn to_type_in(fleet: &FleetView, name: &str, secret: &str, publishes: &[String],
 
 /// What to type in, at the first node of this role that lives.
 fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -> String {
-    let alive = fleet.members.iter().filter(|member| member.liveness == Liveness::Alive);
-    let mut at: Vec<(&NodeId, &str)> = alive
-        .filter_map(|member| {
-            Some((&member.node, member.facts.as_ref().filter(|facts| facts.role == role)?.rtsp.as_str()))
-        })
-        .collect();
-    at.sort_unstable();
-    let at = at.first().map_or("HOST:8554", |(_, rtsp)| rtsp);
+    let has_role = |member: &&MemberView| member.facts.as_ref().is_some_and(|facts| facts.role == role);
+    let first = living(fleet).filter(has_role).min_by_key(|member| &member.node);
+    let at = first.and_then(|member| member.facts.as_ref()).map_or("HOST:8554", |facts| &facts.rtsp);
     let plain = format!("rtsp://{at}/{}", streams.replace('*', "cam1"));
     let Ok(mut url) = Url::parse(&plain) else { return plain };
     // Neither fails: there is a host.
@@ -247,10 +248,50 @@ fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::changing::tests::agent;
+
+    const SOON: &str = "2001-01-01T00:00:00Z";
+    const LATE: &str = "2999-01-01T00:00:00Z";
+
+    /// Anna's entries, each its password, stream and end, after she has got a new password.
+    async fn renewed(entries: &[(&str, &str, Option<&str>)], keep: &str) -> Vec<String> {
+        let entry = |(password, stream, until): &(&str, &str, Option<&str>)| {
+            let until = until.map(|until| format!("until = {until:?}\n")).unwrap_or_default();
+            format!("[[access.user]]\nname = \"anna\"\npassword = {password:?}\nwatch = [{stream:?}]\n{until}")
+        };
+        let (access, settings) = agent(&entries.iter().map(entry).collect::<String>()).await;
+        renew(&access, "anna", keep).await.expect("renewed");
+        let mut document: DocumentMut = settings.lock().expect("whole").parse().expect("TOML");
+        let shown = |user: &Table| {
+            let password = text(user, "password").filter(|hash| !hash.contains(':')).unwrap_or("new");
+            let until = text(user, "until").map(|until| if [SOON, LATE].contains(&until) { until } else { "kept" });
+            format!("{} {password} {}", rights(user)[1][0], until.unwrap_or("for good"))
+        };
+        let mut all: Vec<_> = tables(&mut document, "access.user").expect("tables").iter().map(shown).collect();
+        all.sort();
+        all
+    }
+
+    #[tokio::test]
+    async fn a_new_password_has_the_rights_of_all_entries_and_none_of_a_password_before() {
+        let entries = [("a", "gate", None), ("b", "hall", None), ("b", "roof", Some(LATE)), ("c", "yard", Some(LATE))];
+        let new = ["gate new for good".to_owned(), "hall new for good".to_owned(), format!("roof new {LATE}")];
+        assert_eq!(renewed(&entries, "0s").await, new);
+        let old = ["gate a kept", "hall b kept", "roof b kept", &format!("yard c {LATE}")].map(str::to_owned);
+        let mut both = [&new[..], &old].concat();
+        both.sort();
+        assert_eq!(renewed(&entries, "1h").await, both);
+    }
+
+    #[tokio::test]
+    async fn a_user_with_an_end_gets_a_new_password_and_no_more_time() {
+        let renewed = renewed(&[("a", "gate", Some(SOON))], "1h").await;
+        assert_eq!(renewed, [format!("gate a {SOON}"), format!("gate new {SOON}")]);
+    }
 
     #[test]
     fn a_new_password_is_shown_also_to_who_only_plays_recordings() {
-        let seen_by = NodeId::new("d1").expect("valid");
+        let seen_by = mtxfleet_wire::NodeId::new("d1").expect("valid");
         let fleet = FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members: Vec::new() };
         let shown = |watches: &[String]| to_type_in(&fleet, "anna", "s3cret", &[], watches);
         assert_eq!(shown(&["gate/*".to_owned()]), "  rtsp://anna:s3cret@HOST:8554/gate/cam1\n");
