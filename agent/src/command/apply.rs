@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_wire::{
-    DrainOrder, DrainOutcome, DrainRecord, DrainRefusal, Liveness, LoadReport, MemberView, NodeId, NodeState,
-    OrderedBy, ServerHealth,
+    DrainOrder, DrainOutcome, DrainRecord, DrainRefusal, LoadReport, MemberView, NodeId, NodeState, OrderedBy,
+    ServerHealth,
 };
 
-use super::api::{AgentAccess, Api, LOOK_EVERY, wait_for};
+use super::api::{AGENT_AWAY, AgentAccess, Api, LOOK_EVERY, living, wait_for};
 use super::drain::{join, refused, watch};
 use super::output::say;
 use super::undrain::wait_back;
@@ -49,26 +49,34 @@ impl Apply {
     /// When a node cannot be drained, or does not take its settings: it and those after it are left as they are.
     pub async fn run(self) -> anyhow::Result<()> {
         let api = Api::new(&self.access)?;
-        for node in &self.nodes {
-            api.of_node(Some(node)).await?;
-        }
+        let fleet = api.fleet().await?;
+        self.nodes.iter().try_for_each(|node| api.within(&fleet, node).map(drop))?;
         let (mut seen, mut any) = (BTreeSet::new(), false);
-        while let Some(node) = self.next(&api, &seen).await? {
-            any |= self.apply(&api.of_node(Some(&node)).await?, &node).await?;
+        loop {
+            // An agent that starts anew has to hear the others again: the looks begin again, too.
+            let next = match wait_for(AGENT_AWAY, async || self.next(&api, &seen).await.ok()).await {
+                Ok(next) => next,
+                Err(_) => self.next(&api, &seen).await?,
+            };
+            let Some((node, agent, load)) = next else { break };
+            any |= self.apply(&agent, &node, &load).await?;
             seen.insert(node);
         }
         if any { Ok(()) } else { self.say("no settings wait") }
     }
 
-    async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<NodeId>> {
+    /// A node that is concerned by its own word, with its agent and that word.
+    async fn next(&self, api: &Api, seen: &BTreeSet<NodeId>) -> anyhow::Result<Option<(NodeId, Api, LoadReport)>> {
         let is_meant = |node: &NodeId| (self.nodes.is_empty() || self.nodes.contains(node)) && !seen.contains(node);
-        let is_next = |member: &MemberView| {
-            let is_concerned = member.load.as_ref().is_some_and(is_concerned);
-            member.liveness == Liveness::Alive && is_concerned && is_meant(&member.node)
-        };
+        let is_next = |member: &&MemberView| member.load.as_ref().is_some_and(is_concerned) && is_meant(&member.node);
         for _ in 0..self.looks {
-            if let Some(member) = api.fleet().await?.members.into_iter().find(is_next) {
-                return Ok(Some(member.node));
+            let fleet = api.fleet().await?;
+            for member in living(&fleet).filter(is_next) {
+                let agent = api.within(&fleet, &member.node)?;
+                let load = agent.load().await?;
+                if is_concerned(&load) {
+                    return Ok(Some((member.node.clone(), agent, load)));
+                }
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }
@@ -76,11 +84,7 @@ impl Apply {
     }
 
     /// False where nothing was to be done.
-    async fn apply(&self, agent: &Api, node: &NodeId) -> anyhow::Result<bool> {
-        let load = agent.load().await?;
-        if !is_concerned(&load) {
-            return Ok(false);
-        }
+    async fn apply(&self, agent: &Api, node: &NodeId, load: &LoadReport) -> anyhow::Result<bool> {
         if load.waiting_settings > 0 {
             self.say(format!("{node}: {} setting(s) wait until nobody is connected", load.waiting_settings))?;
             let (force, reason, ordered_by) = (self.force, REASON.to_owned(), OrderedBy::Apply);

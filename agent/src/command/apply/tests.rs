@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use mtxfleet_wire::{DrainId, DrainView, FleetView, NodeFacts, Role, SCHEMA, UnixMillis};
+use mtxfleet_wire::{DrainId, DrainView, FleetView, Liveness, NodeFacts, Role, SCHEMA, UnixMillis};
 use serde_json::Value;
 
 use super::*;
@@ -22,6 +22,8 @@ struct Fleet {
     refuses: bool,
     /// Its agents are of a release that did not ask who orders a drain, nor say it.
     is_old: bool,
+    /// The agent that is asked starts anew after so many answers, in which nothing waits yet: it fails once, and then has heard nobody.
+    restarts_after: Option<i32>,
 }
 
 /// Why a node was drained, and by whom, as its agent says.
@@ -34,6 +36,8 @@ struct Node {
     drained: Option<Drained<String>>,
     /// So many answers say that its drain is under way.
     drains_for: u32,
+    /// So many answers of its agent say nothing of it: that has only started.
+    starts_for: u32,
 }
 
 type Shared = Arc<Mutex<Fleet>>;
@@ -121,12 +125,23 @@ async fn serve(fleet: Shared, number: usize) -> String {
         Json(view).into_response()
     });
     let all = async |State(fleet): State<Shared>| -> Response {
-        let members: Vec<MemberView> = fleet.lock().expect("whole").nodes.iter().map(Node::member).collect();
+        let mut fleet = fleet.lock().expect("whole");
+        let mut members: Vec<MemberView> = fleet.nodes.iter().map(Node::member).collect();
+        fleet.restarts_after = fleet.restarts_after.map(|answers| answers - 1);
+        match fleet.restarts_after {
+            Some(-1) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
+            Some(0.. | -2) => members.truncate(1),
+            _ => {}
+        }
         let seen_by = members[0].node.clone();
         Json(FleetView { cluster: "a".to_owned(), seen_by, at: UnixMillis(1), members }).into_response()
     };
-    let one =
-        move |State(fleet): State<Shared>| async move { Json(fleet.lock().expect("whole").nodes[number].member()) };
+    let one = move |State(fleet): State<Shared>| async move {
+        let node = &mut fleet.lock().expect("whole").nodes[number];
+        let load = (node.starts_for == 0).then(|| node.load.clone());
+        node.starts_for = node.starts_for.saturating_sub(1);
+        Json(MemberView { load, ..node.member() })
+    };
     let routes = Router::new().route("/v1/fleet", get(all)).route("/v1/node", get(one)).route("/v1/drain", drain);
     let routes = routes.with_state(fleet);
     tokio::spawn(async move { axum::serve(listener, routes).await });
@@ -147,7 +162,7 @@ async fn fleet(nodes: &[(u32, Option<Drained<&str>>)]) -> Shared {
         };
         let id = NodeId::new(format!("d{number}")).expect("valid");
         let drained = drained.map(|(reason, ordered_by)| (reason.to_owned(), ordered_by));
-        let node = Node { id, http, load, drained, drains_for: 0 };
+        let node = Node { id, http, load, drained, drains_for: 0, starts_for: 0 };
         fleet.lock().expect("whole").nodes.push(node);
     }
     fleet
@@ -157,7 +172,7 @@ async fn run(fleet: &Shared, nodes: &[&str]) -> (anyhow::Result<()>, Vec<String>
     let agent = fleet.lock().expect("whole").nodes[0].http.clone();
     let nodes = nodes.iter().map(|node| NodeId::new(*node).expect("valid")).collect();
     let access = AgentAccess { agent: Some(agent), token_file: None };
-    let done = Apply { nodes, force: false, json: true, looks: 1, access }.run().await;
+    let done = Apply { nodes, force: false, json: true, looks: 2, access }.run().await;
     (done, std::mem::take(&mut fleet.lock().expect("whole").orders))
 }
 
@@ -225,4 +240,22 @@ async fn only_nodes_that_are_named_are_touched_and_a_refusal_ends_it() {
     let (done, orders) = run(&fleet, &[]).await;
     let refusal = done.expect_err("refused").downcast::<Ended>().expect("by the rules");
     assert_eq!((refusal.exit, orders.len()), (Exit::Refused, 0), "{refusal}");
+}
+
+#[tokio::test]
+async fn an_agent_that_starts_anew_while_it_is_asked_for_the_fleet_is_waited_for_and_so_is_what_it_hears() {
+    let fleet = fleet(&[(0, None), (1, None)]).await;
+    fleet.lock().expect("whole").restarts_after = Some(1);
+    let (done, orders) = run(&fleet, &[]).await;
+    done.expect("applied");
+    assert_eq!(orders, ["drain d1", "undrain d1"]);
+}
+
+#[tokio::test]
+async fn an_agent_that_has_only_started_when_its_turn_comes_is_waited_for() {
+    let fleet = fleet(&[(0, None), (1, None)]).await;
+    fleet.lock().expect("whole").nodes[1].starts_for = 2;
+    let (done, orders) = run(&fleet, &[]).await;
+    done.expect("applied");
+    assert_eq!(orders, ["drain d1", "undrain d1"]);
 }
