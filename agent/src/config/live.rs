@@ -61,7 +61,7 @@ const TAKEN: [(&[&str], Take); 10] = [
             live.orchestrator.clone_from(&new.orchestrator);
         },
     ),
-    (&["cluster.starts_closed", "cluster.starts_strict", "cluster.strict", "cluster.tls"], |live, new| {
+    (&["cluster.starts_strict", "cluster.strict", "cluster.tls"], |live, new| {
         (live.cluster.strict, live.cluster.tls) = (new.cluster.strict, new.cluster.tls);
         live.access.clone_from(&new.access);
     }),

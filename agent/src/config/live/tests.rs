@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::config::{Own, Values};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
@@ -105,4 +106,60 @@ fn every_name_in_the_tables_is_that_of_a_key() {
     for name in taken.chain(&NEED_A_RESTART).chain(&crate::config::FLEETS) {
         assert!(keys.iter().any(|key| is_within(key, &[name])), "{name}");
     }
+}
+
+/// Whoever keeps the fleet's settings reads the first at its start, and the archive the second.
+#[test]
+fn the_agent_starts_anew_for_what_a_part_reads_only_once() {
+    let changes = config("starts_closed = true\n").change_to(&config("[mediamtx]\nmin_disk_free = \"5GiB\"\n"));
+    assert_eq!(changes.at_a_start, ["cluster.starts_closed", "mediamtx.min_disk_free"]);
+    assert!(changes.can_start_anew());
+}
+
+#[test]
+fn a_key_that_is_taken_leaves_the_configuration_as_a_start_would_read_it() {
+    let least = format!(
+        "node = {{ id = \"i1\", role = \"ingestion\", advertise = \"10.0.0.7\" }}\ncluster.name = \"a\"\ncluster.key = \"{KEY}\"\n\
+         registry.url = \"redis://h:1\"\ncameras.redis = true\n"
+    );
+    let beginnings = [least.clone(), least + "access.jwks = \"https://h/\"\n"];
+    let whole = |config: Config| format!("{:#?}", Config { own: Own::default(), values: Values::default(), ..config });
+    let mut untried = Vec::new();
+    for section in crate::config::reference().0.iter().filter(|section| !section.is_repeated) {
+        for entry in &section.keys {
+            let key = format!("{}.{}", section.path, entry.name);
+            // Secrets in files have a test of their own.
+            if take(&key).is_none() || key.ends_with("_file") {
+                continue;
+            }
+            let named = entry.values.split('`').skip(1).step_by(2);
+            let others = [
+                "7",
+                "0.7",
+                "0.07",
+                "\"127.0.0.1:7\"",
+                "\"17s\"",
+                "\"17m\"",
+                "\"7Gbit/s\"",
+                "\"debug\"",
+                "\"0123456789abcdef\"",
+            ];
+            let mut is_tried = false;
+            for value in named.chain(others).chain([entry.example.as_str()]) {
+                for text in &beginnings {
+                    let Ok(new) = Config::parse(&format!("{text}{key} = {value}\n"), "agent.toml") else { continue };
+                    let old = Config::parse(text, "agent.toml").expect("valid");
+                    for (from, to) in [(&old, &new), (&new, &old)] {
+                        let Changes { config, taken, at_a_start } = from.change_to(to);
+                        if at_a_start.is_empty() {
+                            is_tried |= taken.contains(&key);
+                            assert!(whole(config) == whole(to.clone()), "{key} = {value}");
+                        }
+                    }
+                }
+            }
+            untried.extend((!is_tried).then_some(key));
+        }
+    }
+    assert_eq!(untried, [""; 0], "no other value was found for these");
 }
