@@ -111,8 +111,8 @@ pub(super) fn state_dir(section: &Section<'_>) -> PathBuf {
     section
         .key(
             "state_dir",
-            "What outlasts a restart: the fleet's settings, a drain under way. What another node wrote there, as \
-             in an image of its machine, is put aside in `of-another-node`.",
+            "What outlasts a restart: the fleet's settings, a drain under way. Another node's own state there, as \
+             in an image of its machine, is put aside in `of-another-node`; the fleet's settings stay.",
         )
         .text("/var/lib/mtxfleet", path)
 }
