@@ -8,7 +8,7 @@ use mediamtx_config::Tls;
 use mtxfleet_balancer::{Config, Frontends};
 use mtxfleet_wire::text_of;
 
-use super::player_ports::{PlayerPorts, RtmpPorts};
+use super::player_ports::PlayerPorts;
 use super::process::{log, stop_signal};
 use crate::edge::certificates;
 
@@ -32,8 +32,6 @@ pub struct Balancer {
     distribution_bind: Option<SocketAddr>,
     #[command(flatten)]
     players: PlayerPorts,
-    #[command(flatten)]
-    rtmp: RtmpPorts,
     /// Where workers connect that reach no agent: to be given to them as `agents`.
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
@@ -138,9 +136,9 @@ impl Balancer {
             distribution: self.distribution_bind,
             hls: self.players.hls(),
             whep: self.players.whep(),
-            ingestion_rtmp: self.rtmp.ingestion_rtmp_bind,
-            distribution_rtmp: self.rtmp.rtmp_bind,
-            rtmp_port: self.rtmp.rtmp_port,
+            ingestion_rtmp: self.players.ingestion_rtmp_bind,
+            distribution_rtmp: self.players.rtmp_bind,
+            rtmp_port: self.players.rtmp_port,
             max_connections: self.max_connections,
             agents: self.agents_bind,
             send_proxy: self.send_proxy,

@@ -86,13 +86,13 @@ impl Decisions {
     }
 }
 
-/// JSON, one a line.
 fn by_time(decisions: impl Iterator<Item = DecisionView>) -> Vec<DecisionView> {
     let mut decisions: Vec<_> = decisions.collect();
     decisions.sort_by_key(|view| view.last);
     decisions
 }
 
+/// JSON, one a line.
 fn lines(decisions: &[DecisionView]) -> serde_json::Result<String> {
     decisions.iter().map(|view| Ok(serde_json::to_string(view)? + "\n")).collect()
 }

@@ -1,4 +1,4 @@
-//! Where players connect to a load balancer: flags of `mtxfleet balancer` and `mtxfleet render haproxy`.
+//! Where a load balancer takes HLS, WHEP and RTMP: flags of `mtxfleet balancer` and `mtxfleet render haproxy`.
 
 use std::net::SocketAddr;
 
@@ -16,6 +16,15 @@ pub struct PlayerPorts {
     /// The port of WHEP on every distribution node.
     #[arg(long, default_value_t = 8889)]
     pub whep_port: u16,
+    /// Where cameras publish by RTMP.
+    #[arg(long, requires = "ingestion_bind")]
+    pub ingestion_rtmp_bind: Option<SocketAddr>,
+    /// Where RTMP is read.
+    #[arg(long, requires = "distribution_bind")]
+    pub rtmp_bind: Option<SocketAddr>,
+    /// The port of RTMP on every node.
+    #[arg(long, default_value_t = 1935)]
+    pub rtmp_port: u16,
 }
 
 impl PlayerPorts {
@@ -28,18 +37,4 @@ impl PlayerPorts {
     pub fn whep(&self) -> Option<(SocketAddr, u16)> {
         self.whep_bind.map(|bind| (bind, self.whep_port))
     }
-}
-
-/// Where RTMP connects to a load balancer: flags of the same two.
-#[derive(Debug, clap::Args)]
-pub struct RtmpPorts {
-    /// Where cameras publish by RTMP.
-    #[arg(long, requires = "ingestion_bind")]
-    pub ingestion_rtmp_bind: Option<SocketAddr>,
-    /// Where RTMP is read.
-    #[arg(long, requires = "distribution_bind")]
-    pub rtmp_bind: Option<SocketAddr>,
-    /// The port of RTMP on every node.
-    #[arg(long, default_value_t = 1935)]
-    pub rtmp_port: u16,
 }

@@ -8,7 +8,7 @@ use mediamtx_config::{DistributionFrontends, Document, Frontend, Haproxy, RtmpFr
 
 use super::account::{Owner, as_owner_of, become_owner_of};
 use super::output::say;
-use super::player_ports::{PlayerPorts, RtmpPorts};
+use super::player_ports::PlayerPorts;
 use crate::config::Config;
 use crate::edge::server_file::{Composed, Refusal, SECRET, accepts, compose, finds_all, replace};
 
@@ -85,8 +85,6 @@ struct HaproxyFlags {
     tls_nodes: bool,
     #[command(flatten)]
     players: PlayerPorts,
-    #[command(flatten)]
-    rtmp: RtmpPorts,
     /// Where workers connect that reach no agent: to be given to them as `agents`.
     #[arg(long)]
     agents_bind: Option<SocketAddr>,
@@ -209,10 +207,11 @@ impl HaproxyFlags {
             nodes.iter().map(|node| Ok(Server { tls: self.tls_nodes, ..server(node)? })).collect()
         };
         let (ingestion, distribution) = (servers(&self.ingestion)?, servers(&self.distribution)?);
-        let at = |bind: Option<SocketAddr>, nodes| bind.map(|bind| frontend(bind, at_port(nodes, self.rtmp.rtmp_port)));
+        let at =
+            |bind: Option<SocketAddr>, nodes| bind.map(|bind| frontend(bind, at_port(nodes, self.players.rtmp_port)));
         let rtmp = RtmpFrontends {
-            ingestion: at(self.rtmp.ingestion_rtmp_bind, &ingestion),
-            distribution: at(self.rtmp.rtmp_bind, &distribution),
+            ingestion: at(self.players.ingestion_rtmp_bind, &ingestion),
+            distribution: at(self.players.rtmp_bind, &distribution),
         };
         let everybody = [&ingestion[..], &distribution].concat();
         let agents = self.agents_bind.map(|bind| frontend(bind, at_port(&everybody, self.agents_port)));

@@ -9,7 +9,7 @@ use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView};
 use toml_edit::visit_mut::VisitMut;
 use toml_edit::{DocumentMut, Item, KeyMut};
 
-use super::api::{AgentAccess, Api};
+use super::api::{AgentAccess, Api, Listing};
 use super::changing::{heard, me};
 use super::exit::{self, Exit};
 use super::input;
@@ -43,13 +43,7 @@ pub enum Settings {
         access: AgentAccess,
     },
     /// Show who changed them, when and why.
-    History {
-        /// The API's JSON instead of a table.
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        access: AgentAccess,
-    },
+    History(Listing),
     /// Have a version of before hold again.
     Restore {
         /// Its number in the history.
@@ -71,7 +65,7 @@ impl Settings {
                 say(if secrets { text } else { without_secrets(&text) })
             }
             Self::Edit { from, why, access } => edit(&Api::new(&access)?, from, why).await,
-            Self::History { json, access } => history(&Api::new(&access)?, json).await,
+            Self::History(Listing { json, access }) => history(&Api::new(&access)?, json).await,
             Self::Restore { version, access } => restore(&Api::new(&access)?, &version).await,
             Self::Settle(access) => settle(&Api::new(&access)?).await,
             Self::Adopt(adopt) => adopt.run().await,
