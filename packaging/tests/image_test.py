@@ -492,7 +492,10 @@ class Package(OnMachines):
         url = wait_for("the stand-in to listen", lambda: machine.tries("grep . /root/url")).strip()
         where = f"MTXFLEET_ASKS_THIS_MACHINE_ONLY=true AWS_EC2_METADATA_SERVICE_ENDPOINT={url} AWS_ENDPOINT_URL={url}"
         drop_in = "/run/systemd/system/mtxfleet-logs.service.d"
-        machine.run(f"mkdir -p {drop_in} && cat >{drop_in}/test.conf", f"[Service]\nEnvironment={where}\n")
+        # In a container the unit's own /proc has the host's boot, of which this journal has no line.
+        machine.run("cat /proc/sys/kernel/random/boot_id >/run/boot_id")
+        boot = "BindReadOnlyPaths=/run/boot_id:/proc/sys/kernel/random/boot_id"
+        machine.run(f"mkdir -p {drop_in} && cat >{drop_in}/test.conf", f"[Service]\nEnvironment={where}\n{boot}\n")
         machine.run("echo GROUP=berlin >/etc/mtxfleet/logs.conf && systemctl daemon-reload")
         machine.run("systemctl start mtxfleet-logs")
 
