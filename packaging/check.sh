@@ -30,7 +30,7 @@ if command -v dpkg-deb >/dev/null; then
     trap 'rm -rf "$folder"' EXIT
     touch "$folder/mtxfleet_0.0.1_$(dpkg --print-architecture).deb"
     # What the program is makes no difference here.
-    cat /bin/true - <<<agent/registry/src/lib.rs >"$folder/program" && chmod +x "$folder/program"
+    cat /bin/true - <<<agent/cluster/registry/src/lib.rs >"$folder/program" && chmod +x "$folder/program"
     package=$(packaging/deb.sh "$folder/program" "$folder" 2>/dev/null) || failed "no package is made"
     [ "$(echo "$folder"/*.deb)" = "$package" ] || failed "packages of other releases are left beside $package"
     contents=$(dpkg-deb --contents "$package")

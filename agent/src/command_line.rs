@@ -5,9 +5,9 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use crate::terminal::output::{say, say_json};
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
-use mtxfleet_terminal::output::{say, say_json};
 
 use crate::command::api::{Listing, OfNode};
 use crate::command::exit::{self, Ended};

@@ -8,17 +8,17 @@
 use std::path::{Path, PathBuf};
 
 use mediamtx_config::Action;
-use mtxfleet_access::settings as access;
+use mtxfleet_agent_check::settings::{self as balancer, Balancer};
+use mtxfleet_api::settings::{self as http, HttpSection};
 use mtxfleet_archive::settings as archive;
+use mtxfleet_auth::settings as access;
 use mtxfleet_cloud::settings as cloud;
+use mtxfleet_config_reader::section::{self, Reader, Section};
 use mtxfleet_gossip::settings::{self as gossip, GossipSection};
-use mtxfleet_http::settings::{self as http, HttpSection};
 use mtxfleet_leader::{distribution_orchestrator, ingestion_orchestrator};
-use mtxfleet_load_balancer::settings::{self as balancer, Balancer};
 use mtxfleet_mediamtx::settings::{self as mediamtx, MediaMtxSection};
 use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
-use mtxfleet_settings::section::{self, Reader, Section};
 use mtxfleet_wire::{Role, text_of};
 
 use crate::edge::settings::disk;
@@ -39,9 +39,9 @@ pub use cameras::{Cameras, InventorySource};
 pub use cloud::{Cloud, CloudDriver, Machine};
 pub use cluster::{Cluster, ClusterTls, NodeSection};
 pub use log::{Log, LogFormat};
-pub use mtxfleet_access::password;
+pub use mtxfleet_auth::password;
+pub use mtxfleet_config_reader::{ClusterKey, ConfigErrors, Secret, Values, units};
 pub use mtxfleet_node::inventory::{CameraFields, Inventory, LONGEST_INVENTORY};
-pub use mtxfleet_settings::{ClusterKey, ConfigErrors, Secret, Values, units};
 pub use orchestrator::{OrchestratorSection, Policies};
 pub use overlay::{FLEETS, Own};
 
@@ -256,7 +256,7 @@ fn sections(
     let has_registry = registry_table.has("url");
     let orchestrator = orchestrator::orchestrator(&root.table("orchestrator"), cloud.is_some(), has_registry);
     let least = |role| cluster.as_ref().map(|cluster| cluster.minimum(role));
-    let policy = |section: &Section<'_>, role, defaults| mtxfleet_policy::policy(section, role, defaults, least(role));
+    let policy = |section: &Section<'_>, role, defaults| crate::policy::policy(section, role, defaults, least(role));
     let ingestion = policy(&root.table("ingestion"), Role::Ingestion, ingestion_orchestrator::policy());
     let distribution_table = root.table("distribution");
     let source = resolver::distribution(&distribution_table);
@@ -305,7 +305,7 @@ fn sections(
 
 /// Every key of `agent.toml`.
 #[cfg(test)]
-pub(crate) fn reference() -> mtxfleet_settings::reference::Reference {
+pub(crate) fn reference() -> mtxfleet_config_reader::reference::Reference {
     section::reference(|root| _ = sections(root, None, false, None))
 }
 

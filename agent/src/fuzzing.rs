@@ -5,13 +5,13 @@ use std::io::Cursor;
 use std::path::Path;
 
 use futures::FutureExt as _;
-pub use mtxfleet_access::fuzzing::tokens;
+pub use mtxfleet_agent_check::fuzzing::balancer;
 pub use mtxfleet_ai_client::fuzzing::{events, playback, rtp};
 use mtxfleet_ai_client::segment;
+pub use mtxfleet_auth::fuzzing::tokens;
+use mtxfleet_fanout::message::MessageReader;
 pub use mtxfleet_gossip::fuzzing::gossip;
-pub use mtxfleet_load_balancer::fuzzing::balancer;
 pub use mtxfleet_mediamtx::fuzzing::camera;
-use mtxfleet_relay::message::MessageReader;
 pub use mtxfleet_resolver::fuzzing::resolver;
 use mtxfleet_wire::{
     Checkpoint, FleetEvent, LegRecord, NodeRecord, StreamRecord, UnixMillis, WorkerRecord, WorkerReport,

@@ -9,7 +9,9 @@ mod edge;
 mod event_loop;
 #[doc(hidden)]
 pub mod fuzzing;
+mod policy;
 #[cfg(test)]
 mod reference;
+mod terminal;
 
 pub use mtxfleet_node as node;

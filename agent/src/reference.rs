@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use mtxfleet_platform::figures::Metric;
+use mtxfleet_sys::figures::Metric;
 
 use crate::edge::{access, cloud, collectors, http, names, registry, webhook};
 
@@ -65,8 +65,8 @@ fn metrics() -> String {
         declared.map(|metric| (metric.name, (if metric.counts { "counter" } else { "gauge" }, metric.help))).collect();
     let phases = "How long each phase of this node's drains took. Labels: `phase`.";
     agents.insert("mtxfleet_drain_phase_duration_seconds", ("histogram", phases));
-    let others = mtxfleet_relay::metrics()
-        + &mtxfleet_balancer::rtsp::server::figures(0, 0, &mtxfleet_publish::Status::default());
+    let others =
+        mtxfleet_fanout::metrics() + &mtxfleet_proxy::server::figures(0, 0, &mtxfleet_ingest::Status::default());
     let of = |prefix: &str| -> Figures<'_> {
         told(&others).into_iter().filter(|(name, _)| name.starts_with(prefix)).collect()
     };

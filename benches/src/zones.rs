@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, Server};
-use mtxfleet_load_balancer::{AgentCheck, AgentCheckSettings, LoadBalancer as _};
+use mtxfleet_agent_check::{AgentCheck, AgentCheckSettings, LoadBalancer as _};
 use mtxfleet_node::effect::BalancerWord;
 use mtxfleet_tests::lab::address::Loopback;
 use mtxfleet_tests::lab::balancer::Statistics;

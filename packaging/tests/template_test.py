@@ -36,7 +36,7 @@ def all_resources() -> dict[str, str]:
 
 def constant(name: str, file: str) -> str:
     """A text that the agent's code for AWS goes by."""
-    found = re.search(rf'const {name}: &str = "(.+)";', (ROOT / "agent/aws/src" / file).read_text())
+    found = re.search(rf'const {name}: &str = "(.+)";', (ROOT / "agent/cloud/aws/src" / file).read_text())
     assert found, f"{file} has no {name}"
     return found[1]
 

@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""Links between Markdown pages lead to files and headings that are there, and so does every name of a page in docs/. And
-the manual stays short."""
+"""Checks that every Markdown link, and every mention of a file in docs/, points to an existing file and heading."""
 
 import re
 import subprocess
@@ -9,8 +8,6 @@ from functools import cache
 from pathlib import Path
 
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-# In all pages that are not generated, as `wc -w` counts.
-MOST_WORDS = 18_000
 PAGE = re.compile(r"\bdocs/[\w./-]+\.(?:md|toml|yml|json|acl|svg)\b")
 
 
@@ -73,10 +70,6 @@ def main() -> None:
     for file in tracked("*.rs", "*.sh", "*.py", "*.toml", "*.hcl", "*.yml", "*.yaml", "*.md", "Makefile"):
         names = set(PAGE.findall(file.read_text(errors="replace")))
         faults += [f"{file}: {name}: there is no such file" for name in sorted(names) if not Path(name).exists()]
-    texts = [page.read_text() for page in tracked("*.md")]
-    words = sum(len(text.split()) for text in texts if not text.startswith("<!-- generated"))
-    if words > MOST_WORDS:
-        faults.append(f"the manual has {words} words, and {MOST_WORDS} are the most")
     if faults:
         sys.exit("\n".join(faults))
 

@@ -17,7 +17,7 @@ AT_A_TIME = 2
 FLEETS = "fleet::merge::"
 OF_FLEETS = "mtxfleet_tests"
 # The others end within half a minute.
-LONGEST = (f"{OF_FLEETS} {FLEETS}", "mtxfleet_http", "mtxfleet_mediamtx", "worker", "contract")
+LONGEST = (f"{OF_FLEETS} {FLEETS}", "mtxfleet_api", "mtxfleet_mediamtx", "worker", "contract")
 SKIPPED = ("--skip", "soak::", "--skip", "release::")
 
 

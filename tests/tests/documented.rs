@@ -57,8 +57,8 @@ const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("mtxfleet hash-password", "tests/tests/doors/mod.rs", "\"hash-password\""),
     ("mtxfleet local-cloud", "tests/src/lab/cloud.rs", "[\"local-cloud\", \"--config\"]"),
     // Minutes, where the program is not optimised.
-    ("mtxfleet simulate --frontier", "agent/policy/src/simulate/tests.rs", "frontiers("),
-    ("mtxfleet simulate --seed", "agent/policy/src/simulate/tests.rs", "[\"--seed\", "),
+    ("mtxfleet simulate --frontier", "agent/src/policy/simulate/tests.rs", "frontiers("),
+    ("mtxfleet simulate --seed", "agent/src/policy/simulate/tests.rs", "[\"--seed\", "),
     ("haproxy -f", "tests/src/lab/balancer.rs", "[\"-db\", \"-f\"]"),
     ("gst-launch-1.0", "tests/tests/relay_clients/mod.rs", "gst-launch-1.0"),
     ("cloud=127.0.0.1:8770", "tests/src/lab/cloud.rs", "groups/{}"),

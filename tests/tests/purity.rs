@@ -7,15 +7,15 @@ use std::process::Command;
 
 /// Each with its folder.
 const PURE: [(&str, &str); 5] = [
-    ("mtxfleet-wire", "agent/wire"),
-    ("mtxfleet-drain", "agent/drain"),
+    ("mtxfleet-wire", "agent/core/wire"),
+    ("mtxfleet-drain", "agent/core/drain"),
     ("mtxfleet-leader", "leader"),
-    ("mtxfleet-versions", "agent/versions"),
-    ("mtxfleet-stitch", "agent/ai-client/stitch"),
+    ("mtxfleet-fleet-settings", "agent/cluster/fleet-settings"),
+    ("mtxfleet-stitch", "agent/media/stitch"),
 ];
 
 /// What decides for a node.
-const NODE: (&str, &str) = ("mtxfleet-node", "agent/node");
+const NODE: (&str, &str) = ("mtxfleet-node", "agent/core/node");
 
 /// Data structures, their (de)serialisation and hashes: nothing that opens a socket, reads a clock or starts a task.
 /// `drain` and `leader` are not among them, since the agent's node joins them.
@@ -99,7 +99,7 @@ fn a_demo_waits_for_no_crates_of_aws() {
 fn the_node_knows_no_edge_and_nothing_that_acts() {
     let found = dependencies(NODE.0);
     let ours: Vec<&str> = found.iter().map(String::as_str).filter(|name| name.starts_with("mtxfleet")).collect();
-    assert_eq!(ours, ["mtxfleet-drain", "mtxfleet-leader", "mtxfleet-settings", "mtxfleet-wire"]);
+    assert_eq!(ours, ["mtxfleet-config-reader", "mtxfleet-drain", "mtxfleet-leader", "mtxfleet-wire"]);
     for acting in ["getrandom", "mio", "rustix", "socket2", "tokio"] {
         assert!(!found.contains(acting), "{} depends on {acting}", NODE.0);
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use mediamtx_config::Tls;
-use mtxfleet_balancer::{Config, Frontends};
+use mtxfleet_haproxy::{Config, Frontends};
 use mtxfleet_wire::text_of;
 
 use super::player_ports::PlayerPorts;
@@ -86,7 +86,7 @@ impl BalancerRtsp {
         log();
         let settings = std::io::read_to_string(std::io::stdin())?;
         let settings = serde_json::from_str(&settings).context("`mtxfleet balancer` starts this")?;
-        Ok(mtxfleet_balancer::rtsp::server::run(settings, &self.dir).await?)
+        Ok(mtxfleet_proxy::server::run(settings, &self.dir).await?)
     }
 }
 
@@ -101,7 +101,7 @@ impl Balancer {
         log();
         let stopped = stop_signal()?;
         let certificate = self.certificate.clone();
-        let balancer = mtxfleet_balancer::Balancer::new(self.config()?)?;
+        let balancer = mtxfleet_haproxy::Balancer::new(self.config()?)?;
         if let Some(file) = certificate {
             tokio::spawn(certificates::log_daily(file));
         }

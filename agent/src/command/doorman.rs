@@ -89,7 +89,7 @@ async fn answer(file: &Path, config: Config, set_level: LogLevel) -> anyhow::Res
 
 #[cfg(test)]
 mod tests {
-    use mtxfleet_testing::real_server::free_address;
+    use mtxfleet_test_support::real_server::free_address;
     use serde_json::json;
 
     use super::*;

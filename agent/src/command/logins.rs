@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use mediamtx_config::Document;
-use mtxfleet_settings::Credentials;
+use mtxfleet_config_reader::Credentials;
 use mtxfleet_tls::Identity;
 use tokio::sync::watch;
 

@@ -37,5 +37,5 @@ pub mod undrain;
 pub mod user;
 pub mod workers;
 
-pub use mtxfleet_policy::simulate;
-use mtxfleet_terminal::{output, table};
+pub use crate::policy::simulate;
+use crate::terminal::{output, table};

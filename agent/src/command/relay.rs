@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mtxfleet_ai_client::{StreamConfig, Trust, Via};
-use mtxfleet_relay::{RelayConfig, StreamStatus};
+use mtxfleet_fanout::{RelayConfig, StreamStatus};
 
 use super::process::{log, stop_signal};
 
@@ -74,7 +74,7 @@ impl Relay {
     pub async fn run(self) -> anyhow::Result<()> {
         log();
         let mut stopped = std::pin::pin!(stop_signal()?);
-        let relay = mtxfleet_relay::Relay::start(self.config()).await.context("the relay cannot start")?;
+        let relay = mtxfleet_fanout::Relay::start(self.config()).await.context("the relay cannot start")?;
         tracing::info!("streams are at rtsp://{}/STREAM", relay.address());
         if let Some(address) = relay.metrics_address() {
             tracing::info!("figures for Prometheus are at http://{address}/metrics");

@@ -266,7 +266,7 @@ fn server(text: &str) -> anyhow::Result<Server> {
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
-    use mtxfleet_testing::real_server::find;
+    use mtxfleet_test_support::real_server::find;
 
     use super::{Config, HaproxyFlags, Path, Render};
 

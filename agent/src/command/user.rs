@@ -1,7 +1,7 @@
 //! `mtxfleet user`: who may publish and watch, on all nodes.
 
 use anyhow::{Context as _, ensure};
-use mtxfleet_platform::rfc3339;
+use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
 use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;

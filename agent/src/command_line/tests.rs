@@ -87,7 +87,7 @@ fn every_command_of_the_manual_is_understood() {
 
 #[test]
 fn every_problem_has_a_command_that_is_understood_and_that_the_status_page_can_copy() {
-    let (_, known) = include_str!("../../http/src/page/page.js").split_once("?((?:").expect("it knows commands");
+    let (_, known) = include_str!("../../server/api/src/page/page.js").split_once("?((?:").expect("it knows commands");
     let programs: Vec<&str> = known.split(')').next().unwrap_or_default().split('|').collect();
     for kind in kinds::ALL {
         // A role is a name that does for everything.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mtxfleet_settings::addresses::path;
+use mtxfleet_config_reader::addresses::path;
 use mtxfleet_wire::Role;
 
 use super::section::Section;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mtxfleet_settings::addresses::{host, path};
+use mtxfleet_config_reader::addresses::{host, path};
 use mtxfleet_wire::{ClusterName, InstanceId, NodeId, Role};
 
 use super::ClusterKey;

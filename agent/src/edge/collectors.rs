@@ -7,7 +7,7 @@ use super::http::Metrics;
 use super::http::metrics::{Collector, Sample};
 use super::load_balancer::AgentCheck;
 use super::resolver::Resolver;
-use mtxfleet_platform::figures;
+use mtxfleet_sys::figures;
 
 figures! {
     FIGURES;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use mtxfleet_platform::last_error::Finder;
+pub use mtxfleet_sys::last_error::Finder;
 use mtxfleet_wire::{Finding, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -15,19 +15,19 @@ pub mod system;
 pub mod systemd;
 pub mod webhook;
 
-pub use mtxfleet_access as access;
+pub use mtxfleet_agent_check as load_balancer;
+pub use mtxfleet_api as http;
+pub use mtxfleet_api::{backfill, workers};
 pub use mtxfleet_archive as archive;
+pub use mtxfleet_auth as access;
 pub use mtxfleet_cloud as cloud;
 pub use mtxfleet_gossip as gossip;
-pub use mtxfleet_http as http;
-pub use mtxfleet_http::{backfill, workers};
-pub use mtxfleet_load_balancer as load_balancer;
 pub use mtxfleet_mediamtx as mediamtx;
 pub use mtxfleet_mediamtx::checks;
-pub use mtxfleet_platform::{agent_login, clock, last_error, tls};
 pub use mtxfleet_registry as registry;
 pub use mtxfleet_resolver as resolver;
-pub use mtxfleet_state::{availability_file, state_dir, state_file};
+pub use mtxfleet_state_dir::{availability_file, state_dir, state_file};
+pub use mtxfleet_sys::{agent_login, clock, last_error, tls};
 
 #[cfg(test)]
 #[path = "../tests/limits/mod.rs"]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{LookupIpStrategy, ResolveHosts};
 use mediamtx_config::Network;
-use mtxfleet_platform::figures;
+use mtxfleet_sys::figures;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use mtxfleet_platform::disk::free_space;
+use mtxfleet_sys::disk::free_space;
 use sysinfo::{MemoryRefreshKind, System};
 
 use crate::node::server::sample::MachineSample;

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mtxfleet_settings::reference::{KeyEntry, SectionEntry, Unset};
+use mtxfleet_config_reader::reference::{KeyEntry, SectionEntry, Unset};
 
 use crate::config::live::{NEED_A_RESTART, take};
 use crate::config::overlay::{is_fleets, is_within};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use mtxfleet_gossip::{Gossip, GossipSettings};
 use mtxfleet_leader::OwnReport;
-use mtxfleet_platform::clock::Clock;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
     Bitrate, ClusterName, Leg, LegId, LoadReport, NodeFacts, NodeId, Role, ServerHealth, StreamName, StreamReport,
     UnixMillis, WorkerId,

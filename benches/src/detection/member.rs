@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use mtxfleet_gossip::{Gossip, GossipSettings};
 use mtxfleet_leader::{Fleet, OwnReport};
-use mtxfleet_platform::clock::Clock;
+use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{Bitrate, ClusterName, Liveness, LoadReport, NodeFacts, NodeId, Role, ServerHealth, UnixMillis};
 
 /// As by default.

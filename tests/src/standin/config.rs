@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use argon2::{Argon2, PasswordVerifier as _};
 use base64::Engine;
-use mtxfleet_http::CertificateFiles;
+use mtxfleet_api::CertificateFiles;
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest, Sha256};

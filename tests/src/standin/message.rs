@@ -8,7 +8,7 @@ use tokio::{
     sync::mpsc,
 };
 
-pub(super) use mtxfleet_relay::message::{Headers, Incoming, MessageReader, interleaved};
+pub(super) use mtxfleet_fanout::message::{Headers, Incoming, MessageReader, interleaved};
 
 /// Messages taken from a queue at a time, to be written with one call.
 const BATCH: usize = 64;

@@ -3,7 +3,7 @@
 use std::convert::identity;
 use std::sync::Arc;
 
-use mtxfleet_versions::History;
+use mtxfleet_fleet_settings::History;
 use mtxfleet_wire::{SettingsReport, Terms};
 use tokio::sync::{mpsc, watch};
 

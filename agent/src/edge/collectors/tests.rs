@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_http::example::{full_snapshot, node};
-use mtxfleet_http::{EventFeed, HttpServer, HttpSettings, Keys, PlaybackSettings, Snapshot};
+use mtxfleet_api::example::{full_snapshot, node};
+use mtxfleet_api::{EventFeed, HttpServer, HttpSettings, Keys, PlaybackSettings, Snapshot};
+use mtxfleet_config_reader::Secret;
+use mtxfleet_config_reader::section::{self, Section};
 use mtxfleet_leader::cloud::{CloudAnswer, CloudCall};
 use mtxfleet_leader::growing::LaunchTimes;
-use mtxfleet_platform::tls::install_crypto;
-use mtxfleet_settings::Secret;
-use mtxfleet_settings::section::{self, Section};
+use mtxfleet_sys::tls::install_crypto;
 use mtxfleet_wire::{MemberView, NodeId, StreamName, StreamReport, UnixMillis};
 use tokio::sync::{mpsc, watch};
 

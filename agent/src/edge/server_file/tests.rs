@@ -1,7 +1,7 @@
 //! Against the real MediaMTX: who is connected stays, whatever is written.
 
 use mediamtx_config::{Action, User};
-use mtxfleet_testing::real_server::{Process, RealServer, find, free_address, wait_for};
+use mtxfleet_test_support::real_server::{Process, RealServer, find, free_address, wait_for};
 
 use super::super::mediamtx::{MediaMtxSettings, PathsByFile, Pulls};
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mtxfleet_versions::History;
+use mtxfleet_fleet_settings::History;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Cluster, ClusterKey};

@@ -7,7 +7,7 @@
 //!      (text from its agent)                           |
 //!                                                      +--> gossip: which version is in force here
 //! ```
-//! Gossip carries no text. `mtxfleet-versions` says which version holds, `config/overlay.rs` what may stand in one.
+//! Gossip carries no text. `mtxfleet-fleet-settings` says which version holds, `config/overlay.rs` what may stand in one.
 
 pub mod disk;
 
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mtxfleet_versions::{Change, History, Version};
+use mtxfleet_fleet_settings::{Change, History, Version};
 use mtxfleet_wire::{Finding, Liveness, MemberView, NodeId, SettingsOrder, SettingsReport, SettingsVersion};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;

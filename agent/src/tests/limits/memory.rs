@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use mediamtx_config::{Action, User};
-use mtxfleet_access::settings::Tokens;
-use mtxfleet_testing::memory::{alone, most_memory};
+use mtxfleet_auth::settings::Tokens;
+use mtxfleet_test_support::memory::{alone, most_memory};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 

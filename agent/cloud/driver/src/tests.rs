@@ -1,0 +1,352 @@
+//! The drivers against their other sides: the local cloud as it is, and programs after `docs/ref/cloud.md`.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mtxfleet_leader::cloud::InstanceState;
+use mtxfleet_local_cloud::{self as local_cloud, Faults, LocalCloudSettings};
+use mtxfleet_wire::{InstanceId, Mono};
+
+use super::*;
+
+fn asking(call: CloudCall) -> CloudAsk {
+    CloudAsk { number: 7, role: Role::Distribution, call, not_after: None }
+}
+
+struct Asker {
+    cloud: CloudHandle,
+    events: mpsc::Receiver<Event>,
+}
+
+impl Asker {
+    fn new(driver: &CloudDriver) -> Self {
+        mtxfleet_sys::tls::install_crypto();
+        let cluster = ClusterName::new("prod").expect("valid");
+        let (cloud, events) = CloudHandle::new(driver, &cluster, Role::Distribution, Clock::start()).expect("a client");
+        Self { cloud, events }
+    }
+
+    async fn ask(&mut self, call: CloudCall) -> Result<CloudAnswer, CloudError> {
+        self.cloud.ask(asking(call));
+        self.answer().await
+    }
+
+    async fn answer(&mut self) -> Result<CloudAnswer, CloudError> {
+        loop {
+            match self.events.recv().await {
+                Some(Event::CloudAnswered { number: 7, answer }) => return answer,
+                Some(Event::CloudGoesOn { .. }) => {}
+                other => panic!("no answer: {other:?}"),
+            }
+        }
+    }
+
+    async fn group(&mut self) -> Group {
+        match self.ask(CloudCall::Describe).await.expect("a listing") {
+            CloudAnswer::Group(group) => group,
+            CloudAnswer::Done => panic!("no listing"),
+        }
+    }
+
+    /// Waits until the group looks so.
+    async fn until(&mut self, fits: impl Fn(&Group) -> bool) -> Group {
+        for _ in 0..400 {
+            let group = self.group().await;
+            if fits(&group) {
+                return group;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        panic!("not in time: {:?}", self.group().await)
+    }
+}
+
+fn running(group: &Group) -> usize {
+    group.instances.iter().filter(|instance| instance.state == InstanceState::InService).count()
+}
+
+/// A local cloud of shells that sleep. Tests run on one thread, so that its children are this thread's.
+async fn local_cloud(dir: &Path) -> (Asker, String, tokio::task::JoinHandle<anyhow::Result<()>>) {
+    let address = mtxfleet_test_support::real_server::free_address();
+    let text = format!(
+        r#"
+listen = "{address}"
+dir = "{dir}"
+[[group]]
+role = "distribution"
+min = 1
+max = 3
+launch_delay = "100ms"
+[[group.file]]
+name = "note"
+text = "{{id}} in {{place}}"
+[[group.prepare]]
+command = ["cat", "{{dir}}/note"]
+output = "copy"
+[[group.program]]
+name = "sleeper"
+command = ["sh", "-c", "cat copy; echo \" $MTXFLEET_INSTANCE\"; sleep 100 & wait"]
+[[group.slot]]
+place = "one"
+[[group.slot]]
+place = "two"
+[[group.slot]]
+place = "three"
+[[group.slot]]
+place = "four"
+"#,
+        dir = dir.display()
+    );
+    let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
+    let task = tokio::spawn(local_cloud::run(settings, std::future::pending()));
+    let url = format!("http://{address}");
+    let mut asker = Asker::new(&CloudDriver::Local { url: url.parse().expect("a URL") });
+    for _ in 0..100 {
+        if asker.ask(CloudCall::Describe).await.is_ok() {
+            return (asker, url, task);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the local cloud does not answer");
+}
+
+#[tokio::test]
+async fn the_local_cloud_starts_what_is_missing_and_ends_what_is_told() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (mut asker, _, task) = local_cloud(dir.path()).await;
+    let group = asker.until(|group| running(group) == 1).await;
+    assert_eq!((group.desired, group.min, group.max), (1, 1, 3));
+    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 3 }).await, Ok(CloudAnswer::Done));
+    let group = asker.until(|group| running(group) == 3).await;
+    assert_eq!(
+        std::fs::read_to_string(dir.path().join("distribution-2/copy")).expect("there"),
+        "distribution-2 in two"
+    );
+    let refused = asker.ask(CloudCall::SetDesired { desired: 9 }).await;
+    assert!(matches!(refused, Err(CloudError::Refused(why)) if why.contains("from 1 to 3")));
+
+    let first = group.instances[0].id.clone();
+    let end = CloudCall::End { instance: first.clone(), decrement: true };
+    assert_eq!(asker.ask(end.clone()).await, Ok(CloudAnswer::Done));
+    assert_eq!(asker.ask(end).await, Ok(CloudAnswer::Done), "twice is once");
+    let group = asker.until(|group| group.instances.len() == 2).await;
+    assert_eq!(group.desired, 2);
+    assert!(!dir.path().join("distribution-1").exists());
+    let log = std::fs::read_to_string(dir.path().join("logs/distribution-1-sleeper.log")).expect("a log");
+    assert_eq!(log, "distribution-1 in one i-distribution-1\n");
+
+    let second = group.instances[0].id.clone();
+    assert!(asker.ask(CloudCall::End { instance: second.clone(), decrement: false }).await.is_ok());
+    let group = asker.until(|group| running(group) == 2 && group.instance(&second).is_none()).await;
+    assert_eq!(group.desired, 2, "another took its place");
+    let (third, fourth) = (group.instances[0].id.clone(), group.instances[1].id.clone());
+    assert!(asker.ask(CloudCall::End { instance: third, decrement: true }).await.is_ok());
+    let last = asker.ask(CloudCall::End { instance: fourth, decrement: true }).await;
+    assert!(matches!(last, Err(CloudError::Refused(why)) if why.contains("the least")));
+    task.abort();
+}
+
+#[tokio::test]
+async fn the_local_cloud_starts_again_what_has_ended_and_kills_what_does_not_end() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let text = format!(
+        r#"
+listen = "127.0.0.1:0"
+dir = "{}"
+[[group]]
+role = "ingestion"
+min = 1
+max = 1
+stop_within = "100ms"
+program = [
+    {{ name = "again", command = ["echo", "ran"] }},
+    {{ name = "once", command = ["echo", "ran"], restart = false }},
+    {{ name = "deaf", command = ["sh", "-c", "trap '' TERM; echo $$; sleep 100"] }},
+]
+slot = [{{}}]
+"#,
+        dir.path().display()
+    );
+    let log =
+        |name| std::fs::read_to_string(dir.path().join(format!("logs/ingestion-1-{name}.log"))).unwrap_or_default();
+    let is_due = async || log("again").lines().count() >= 3 && !log("deaf").is_empty();
+    let stop = mtxfleet_test_support::real_server::wait_for("the third start", is_due);
+    let settings = LocalCloudSettings::parse(&text, Path::new("cloud.toml")).expect("valid");
+    local_cloud::run(settings, stop).await.expect("it runs");
+    assert_eq!(log("once"), "ran\n");
+    assert!(!Path::new("/proc").join(log("deaf").trim()).exists());
+    assert!(!dir.path().join("ingestion-1").exists());
+}
+
+#[tokio::test]
+async fn a_local_cloud_that_misbehaves_is_seen_to() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let (mut asker, url, task) = local_cloud(dir.path()).await;
+    asker.until(|group| running(group) == 1).await;
+    let client = reqwest::Client::new();
+    let tell = async |faults: Faults| {
+        let told = client.put(format!("{url}/v1/faults")).json(&faults).send().await.expect("an answer");
+        assert!(told.status().is_success());
+    };
+    tell(Faults { fail: 1, throttle: 1, ..Faults::default() }).await;
+    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Failed(_))));
+    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Throttled(_))));
+    assert!(asker.ask(CloudCall::Describe).await.is_ok());
+    tell(Faults { half_list: true, ..Faults::default() }).await;
+    assert!(matches!(asker.ask(CloudCall::Describe).await, Err(CloudError::Incomplete(_))));
+    tell(Faults { refuse_end: Some("suspended".into()), ..Faults::default() }).await;
+    let instance = asker.group().await.instances[0].id.clone();
+    let refused = asker.ask(CloudCall::End { instance, decrement: false }).await;
+    assert_eq!(refused, Err(CloudError::Refused("suspended".into())));
+    tell(Faults { answer_after_ms: 10_000, ..Faults::default() }).await;
+    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 2 }).await, Err(CloudError::TimedOut));
+    tell(Faults::default()).await;
+    assert_eq!(asker.group().await.desired, 2, "it was carried out all the same");
+    task.abort();
+}
+
+#[tokio::test]
+async fn a_call_that_could_outlast_its_lease_is_not_made() {
+    let mut asker = Asker::new(&exec(Path::new("/nowhere"), "x"));
+    let in_a_moment = Some(Mono(CALL_WITHIN));
+    asker.cloud.ask(CloudAsk { not_after: in_a_moment, ..asking(CloudCall::SetDesired { desired: 3 }) });
+    assert_eq!(asker.answer().await, Err(CloudError::TooLate));
+}
+
+/// All three commands are this script.
+fn exec(folder: &Path, script: &str) -> CloudDriver {
+    let path: PathBuf = folder.join("cloud.sh");
+    if folder.exists() {
+        std::fs::write(&path, format!("cat > {}/asked\n{script}\n", folder.display())).expect("written");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("set");
+    }
+    let command = |word: &str| vec!["sh".to_owned(), path.display().to_string(), word.to_owned()];
+    CloudDriver::Exec { list: command("list"), grow: command("grow"), end: command("end") }
+}
+
+const LISTED: &str = r#"echo '{"complete": true, "desired": 2, "min": 1, "max": 9, "instances": [
+    {"id": "i-1", "state": "in_service", "age_seconds": 60}, {"id": "i-2", "state": "launching"}]}'"#;
+
+#[tokio::test]
+async fn a_program_is_told_in_json_and_its_listing_is_read() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut asker = Asker::new(&exec(folder.path(), LISTED));
+    let asked = || std::fs::read_to_string(folder.path().join("asked")).expect("asked");
+    let group = asker.group().await;
+    assert_eq!((group.desired, group.instances.len(), group.role), (2, 2, Role::Distribution));
+    assert_eq!(asked(), "{\"version\":1,\"cluster\":\"prod\",\"role\":\"distribution\",\"action\":\"describe\"}\n");
+    assert_eq!(asker.ask(CloudCall::SetDesired { desired: 4 }).await, Ok(CloudAnswer::Done));
+    assert!(asked().ends_with("\"action\":\"set_desired\",\"desired\":4}\n"), "{}", asked());
+    let instance = InstanceId::new("i-2").expect("valid");
+    assert_eq!(asker.ask(CloudCall::End { instance, decrement: true }).await, Ok(CloudAnswer::Done));
+    assert!(asked().ends_with("\"action\":\"end\",\"instance\":\"i-2\",\"decrement\":true}\n"), "{}", asked());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_may_take_minutes_while_the_lease_lasts_that_allows_it() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut asker = Asker::new(&exec(folder.path(), "sleep 1000"));
+    let until = Some(Mono(Duration::from_secs(1_000)));
+    asker.cloud.ask(CloudAsk { not_after: until, ..asking(CloudCall::SetDesired { desired: 3 }) });
+    for _ in 0..150 {
+        assert!(matches!(asker.events.recv().await, Some(Event::CloudGoesOn { number: 7 })));
+    }
+    asker.cloud.set_acts(true);
+    asker.cloud.set_acts(false);
+    let why = "it was killed: the orchestrator that asked for it has lost its lease";
+    assert_eq!(asker.answer().await, Err(CloudError::Failed(why.to_owned())));
+}
+
+#[tokio::test]
+async fn what_a_program_does_wrong_is_an_error_with_its_reason() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let half = LISTED.replace("\"complete\": true, ", "");
+    let twice = LISTED.replace("i-2", "i-1");
+    let other = LISTED.replace("{\"complete\"", "{\"role\": \"ingestion\", \"complete\"");
+    let long = "head -c 2000000 /dev/zero".to_owned();
+    let text = |text: &str| text.to_owned();
+    for (script, wanted) in [
+        (text("echo slow down >&2; exit 75"), CloudError::Throttled("slow down".into())),
+        (text("echo a >&2; echo at its least >&2; exit 77"), CloudError::Refused("at its least".into())),
+        (text("echo broken >&2; exit 1"), CloudError::Failed("broken (exit code 1)".into())),
+        (half, CloudError::Incomplete("2 instance(s), and it does not say that these are all".into())),
+        (twice, CloudError::Incomplete("i-1 is in it twice".into())),
+        (other, CloudError::Failed("it lists the group for ingestion".into())),
+        (text("sleep 30 & sleep 30"), CloudError::Failed("it was killed: it took longer than 1s".into())),
+    ] {
+        let mut asker = Asker::new(&exec(folder.path(), &script));
+        asker.cloud.command_within = Duration::from_secs(if script.starts_with("sleep") { 1 } else { 60 });
+        assert_eq!(asker.ask(CloudCall::Describe).await, Err(wanted), "{script}");
+    }
+    for (script, part) in [
+        (text("echo '{}'"), "another JSON than docs/ref/cloud.md says"),
+        (text("echo hello"), "answers no JSON"),
+        (long, "answers more than 1 MiB"),
+        (text("kill -9 $$"), "was killed"),
+    ] {
+        let mut asker = Asker::new(&exec(folder.path(), &script));
+        let Err(CloudError::Failed(why)) = asker.ask(CloudCall::Describe).await else { panic!("{script}") };
+        assert!(why.contains(part), "{script}: {why}");
+        let folder = folder.path().display().to_string();
+        assert!(why.contains("cloud.list") && !why.contains(&folder), "arguments may hold a secret: {why}");
+    }
+    let mut asker = Asker::new(&exec(Path::new("/nowhere"), ""));
+    assert!(asker.ask(CloudCall::Describe).await.is_err());
+}
+
+/// The last second of 32 bits, which is far away.
+const GONE: (u64, &str) = (2_147_483_647, "Tue, 19 Jan 2038 03:14:07 GMT");
+
+/// Azure's metadata service on the machine `node_3`, with one event that ends it. What it is told is kept in `told`.
+async fn azure(resources: &str, told: Arc<std::sync::Mutex<String>>) -> String {
+    let event = |id, kind, resources: &str| {
+        format!(
+            r#"{{"EventId": "{id}", "EventType": "{kind}", "Resources": {resources}, "EventStatus": "Scheduled", "NotBefore": "{}"}}"#,
+            GONE.1
+        )
+    };
+    let others = [event("a", "Terminate", r#"["node_1"]"#), event("b", "Freeze", r#"["node_3"]"#)].join(",");
+    let events = format!(r#"{{"DocumentIncarnation": 1, "Events": [{others},{}]}}"#, event("c", "Preempt", resources));
+    let answer = move |uri: axum::http::Uri, headers: axum::http::HeaderMap, body: String| {
+        assert_eq!(headers["metadata"], "true");
+        told.lock().expect("no panic").push_str(&body);
+        let is_name = uri.path().ends_with("/compute/name");
+        std::future::ready(if is_name { "node_3".to_owned() } else { events.clone() })
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}/metadata", listener.local_addr().expect("bound"));
+    tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
+    url
+}
+
+#[tokio::test]
+async fn the_script_for_azure_drains_in_the_time_that_is_left_and_lets_the_machine_go() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/ref/azure_events.py");
+    let alone = r#"["node_3"]"#;
+    for (resources, said, goes) in [
+        (alone, r#"{"outcome": "completed"}"#, true),
+        (alone, r#"{"refused": "already_offline"}"#, true),
+        (r#"["node_3", "node_4"]"#, r#"{"outcome": "completed"}"#, false),
+    ] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (program, ordered) = (folder.path().join("mtxfleet"), folder.path().join("ordered"));
+        let stand_in = format!("#!/bin/sh\necho \"$@\" >{}\necho '{said}'\n", ordered.display());
+        std::fs::write(&program, stand_in).expect("written");
+        std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).expect("set");
+        let told = Arc::default();
+        let mut command = tokio::process::Command::new("python3");
+        command.args([script, &azure(resources, Arc::clone(&told)).await]).kill_on_drop(true);
+        command.env("PATH", format!("{}:{}", folder.path().display(), std::env::var("PATH").expect("set")));
+        let ran =
+            tokio::time::timeout(Duration::from_secs(60), command.output()).await.expect("in time").expect("it runs");
+        assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+        let ordered = std::fs::read_to_string(&ordered).expect("it drains");
+        let seconds =
+            ordered.strip_prefix("drain --within ").and_then(|rest| rest.split_once("s --force --keep --wait"));
+        let seconds: u64 = seconds.expect("as it is to be").0.parse().expect("a number");
+        assert!(seconds.abs_diff(GONE.0 - Clock::wall().0 / 1_000) < 60, "{ordered}");
+        let wanted = if goes { r#"{"StartRequests": [{"EventId": "c"}]}"# } else { "" };
+        assert_eq!(*told.lock().expect("no panic"), wanted, "{resources}");
+    }
+}

@@ -1,0 +1,559 @@
+//! Which cameras a node pulls, on virtual time.
+
+mod changing_owner;
+mod logins;
+
+use mtxfleet_config_reader::ClusterKey;
+use mtxfleet_leader::placement;
+use mtxfleet_wire::{
+    Bitrate, CameraFault, CamerasReport, DrainOrder, HealthReport, Ill, MoveReason, StreamReport, UnixMillis,
+    rendezvous_score,
+};
+
+use super::super::server::sample::{PathSample, Protocol, ServerSample, SessionSample, SessionState};
+use super::super::tests::{World, id, peer, settings, stream};
+use super::*;
+use crate::effect::Pace;
+use crate::event::{Checked, Event, Peer, Ticket};
+
+const KEY: ClusterKey = ClusterKey::new([7; 32]);
+const NAMES: [&str; 12] = ["c0", "c1", "c2", "c3", "c4", "c5", "c6", "c7", "c8", "c9", "c10", "c11"];
+
+fn inventory(names: &[&str], more: &str) -> Arc<Inventory> {
+    let text: String = names
+        .iter()
+        .map(|name| format!("[[camera]]\nname = \"{name}\"\nurl = \"rtsp://10.0.0.1/{name}\"\n{more}\n"))
+        .collect();
+    Arc::new(Inventory::parse(&text, "cameras.toml", &KEY).expect("valid"))
+}
+
+fn name(text: &str) -> StreamName {
+    StreamName::new(text).expect("valid")
+}
+
+/// A node of three that pull cameras, its MediaMTX and its peers.
+struct Site {
+    world: World,
+    /// Paths that MediaMTX has, all delivering but those in `silent`.
+    paths: BTreeSet<StreamName>,
+    silent: BTreeSet<StreamName>,
+    /// Connected, and not a byte comes.
+    mute: BTreeSet<StreamName>,
+    /// What the inventory said of each path.
+    hashes: BTreeMap<StreamName, (String, String)>,
+    /// What those say when they are asked.
+    fault: CameraFault,
+    /// Their devices take no other password, and say this to others.
+    password: Option<&'static str>,
+    refusal: CameraFault,
+    /// Channels that refuse the right login: its user may not see them.
+    forbidden: BTreeSet<StreamName>,
+    /// Paths whose login is refused, and how often one was.
+    locked_out: BTreeSet<StreamName>,
+    wrong_logins: usize,
+    peers: BTreeMap<&'static str, Peer>,
+    inventory: Arc<Inventory>,
+    /// Distribution nodes that pull a stream from here.
+    pulls: BTreeSet<(&'static str, StreamName)>,
+    effects: Vec<Effect>,
+    bytes: u64,
+}
+
+impl Site {
+    fn new(more: &str) -> Self {
+        let settings = super::super::NodeSettings {
+            cameras: Some(CameraSettings { settle: Duration::from_secs(5), let_go_after: Duration::from_secs(3) }),
+            minimum: 1,
+            has_registry: false,
+            ..settings(Role::Ingestion)
+        };
+        let (world, _) = World::with(settings, None);
+        let inventory = inventory(&NAMES, more);
+        let peer = |name: &'static str| {
+            let cameras = CamerasReport { inventory: Some(inventory.hash.clone()), ..CamerasReport::default() };
+            (name, Peer { cameras: Some(cameras), ..peer(name, Role::Ingestion) })
+        };
+        let peers = [peer("a"), peer("b")].into();
+        let (paths, silent, pulls) = Default::default();
+        let fault = CameraFault::Refused;
+        let (mute, hashes, forbidden, locked_out, wrong_logins, effects) = Default::default();
+        let (password, refusal) = (None, CameraFault::Password);
+        Self {
+            world,
+            paths,
+            silent,
+            mute,
+            hashes,
+            fault,
+            password,
+            refusal,
+            forbidden,
+            locked_out,
+            wrong_logins,
+            peers,
+            inventory,
+            pulls,
+            effects,
+            bytes: 0,
+        }
+    }
+
+    /// In service, with its share of the cameras.
+    fn at_work(more: &str) -> Self {
+        let mut site = Self::new(more);
+        site.tell_inventory();
+        site.compare();
+        site.pass(7);
+        site
+    }
+
+    fn tell_inventory(&mut self) {
+        let news = InventoryNews::Taken(Arc::clone(&self.inventory));
+        self.apply(Event::Inventory(news));
+    }
+
+    fn apply(&mut self, event: Event) {
+        let effects = self.world.apply(event);
+        for effect in effects {
+            if let Effect::Pull(orders) = &effect {
+                let refused: BTreeSet<StreamName> =
+                    orders.pull.iter().filter(|camera| !self.takes(camera)).map(|camera| camera.name.clone()).collect();
+                self.wrong_logins += refused.difference(&self.locked_out).count();
+                self.locked_out = refused;
+                self.hashes.extend(
+                    orders.pull.iter().map(|camera| (camera.name.clone(), (camera.hash.clone(), camera.rest.clone()))),
+                );
+                let wanted = orders.pull.iter().map(|camera| camera.name.clone()).chain(orders.keep.iter().cloned());
+                self.paths = wanted.collect();
+                self.compare();
+            }
+            if let Effect::AskCamera { camera, .. } = &effect {
+                assert!(!self.paths.contains(&camera.name), "MediaMTX is connected to it");
+                let answer = match self.takes(camera) {
+                    false => Err(self.refusal),
+                    true if self.silent.contains(&camera.name) => Err(self.fault),
+                    true if self.forbidden.contains(&camera.name) => Err(CameraFault::Password),
+                    true => Ok(()),
+                };
+                self.wrong_logins += usize::from(answer == Err(self.refusal));
+                let (stream, hash) = (camera.name.clone(), camera.hash.clone());
+                self.apply(Event::CameraAsked { stream, hash, answer });
+            }
+            self.effects.push(effect);
+        }
+    }
+
+    fn takes(&self, camera: &Camera) -> bool {
+        let password = camera.credentials().map(|credentials| credentials.password.as_str());
+        self.password.is_none_or(|right| password == Some(right))
+    }
+
+    fn report(&self) -> PullsReport {
+        PullsReport { ours: self.paths.clone(), hashes: self.hashes.clone(), ..PullsReport::default() }
+    }
+
+    fn compare(&mut self) {
+        self.apply(Event::PathsCompared(self.report()));
+    }
+
+    /// Seconds, in each of which everything is looked at.
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.after(1000);
+            self.bytes += 1000;
+            let sample = self.sample();
+            self.apply(Event::Server(Ok(sample)));
+            // Those that live report anew.
+            for peer in self.peers.values_mut().filter(|peer| peer.alive) {
+                peer.load.iter_mut().for_each(|load| load.sampled.0 += 1000);
+            }
+            self.apply(Event::Peers(self.peers.values().cloned().collect()));
+            self.apply(Event::Tick);
+        }
+    }
+
+    fn sample(&self) -> ServerSample {
+        let path = |stream: &StreamName| PathSample {
+            name: stream.to_string(),
+            available: ![&self.silent, &self.locked_out, &self.forbidden].iter().any(|away| away.contains(stream)),
+            available_since: Some(UnixMillis(5)),
+            source: "rtspSource".into(),
+            inbound_bytes: if self.mute.contains(stream) { 0 } else { self.bytes },
+            ..PathSample::default()
+        };
+        let paths = self.paths.iter().map(path).collect();
+        let pull = |(node, stream): &(&str, StreamName)| SessionSample {
+            protocol: Protocol::Rtsp,
+            id: format!("pull {node} {stream}"),
+            state: SessionState::Read,
+            path: stream.to_string(),
+            query: format!("pull={node}"),
+            remote: String::new(),
+            inbound_bytes: 0,
+            outbound_bytes: 0,
+            discarded_packets: 0,
+        };
+        let sessions = self.pulls.iter().map(pull).collect();
+        ServerSample { at: self.world.now.mono, paths, sessions, ..ServerSample::default() }
+    }
+
+    fn mine(&self) -> BTreeSet<StreamName> {
+        let nodes = self.peers.iter().filter(|(_, peer)| peer.alive).map(|(name, _)| id(name)).chain([id("me")]);
+        self.share("me", nodes.collect())
+    }
+
+    fn share(&self, node: &str, nodes: BTreeSet<NodeId>) -> BTreeSet<StreamName> {
+        let placed = placement::place(self.inventory.cameras.keys(), &nodes);
+        placed.into_iter().filter(|(_, target)| *target == id(node)).map(|(stream, _)| stream).collect()
+    }
+
+    /// From now on that peer says that it delivers these.
+    fn delivers(&mut self, node: &str, streams: &BTreeSet<StreamName>) {
+        let reports: Vec<StreamReport> = streams.iter().map(|name| stream(name.as_str(), true, &[])).collect();
+        self.peers.get_mut(node).expect("a peer").streams = reports.into();
+    }
+
+    /// Streams that this node claims.
+    fn owned(&self) -> BTreeSet<StreamName> {
+        let mine = self.world.node.streams_by_node().into_iter().filter(|(node, _)| *node == id("me"));
+        let names = |streams: Arc<[StreamReport]>| {
+            streams.iter().filter(|stream| stream.owned).map(|stream| stream.name.clone()).collect::<Vec<_>>()
+        };
+        mine.flat_map(|(_, streams)| names(streams)).collect()
+    }
+
+    fn events(&mut self) -> Vec<EventKind> {
+        let taken = std::mem::take(&mut self.effects).into_iter();
+        let kind = |effect| if let Effect::Announce(event) = effect { Some(event.what) } else { None };
+        taken.filter_map(kind).filter(|what| !what.name().starts_with("problem.")).collect()
+    }
+}
+
+#[test]
+fn a_node_pulls_its_share_once_it_has_settled_and_not_before_it_knows_what_is_there() {
+    let mut site = Site::new("");
+    site.tell_inventory();
+    site.pass(8);
+    assert!(site.paths.is_empty(), "MediaMTX was not compared yet");
+    site.compare();
+    assert_eq!(site.paths, site.mine());
+    assert!(!site.paths.is_empty() && site.paths.len() < NAMES.len());
+    let mut young = Site::new("");
+    young.tell_inventory();
+    young.compare();
+    young.pass(3);
+    assert!(young.paths.is_empty(), "who starts does not know yet who else is there");
+}
+
+#[test]
+fn cameras_of_a_node_that_dies_are_taken_over_and_named_and_those_of_a_suspect_are_not() {
+    let mut site = Site::at_work("");
+    let all = [id("a"), id("b"), id("me")];
+    site.delivers("a", &site.share("a", all.clone().into()));
+    site.pass(1);
+    let before = site.paths.clone();
+    site.peers.get_mut("a").expect("there").alive = false;
+    site.pass(3);
+    assert_eq!(site.paths, before, "it may be back in a moment");
+    site.peers.get_mut("b").expect("there").load.as_mut().expect("set").suspects = vec![id("a")];
+    site.events();
+    site.pass(5);
+    assert_eq!(site.paths, site.mine());
+    let more: Vec<StreamName> = site.paths.difference(&before).cloned().collect();
+    assert!(!more.is_empty());
+    assert!(site.events().contains(&EventKind::CamerasTaken { streams: more, from: Some(id("a")) }));
+}
+
+/// What becomes of this node's paths when a peer is silent, and its RTSP port answers, or not.
+fn with_a_suspect(more: &str, server_answers: bool) -> (Site, BTreeSet<StreamName>) {
+    let mut site = Site::at_work(more);
+    site.delivers("a", &site.share("a", [id("a"), id("b"), id("me")].into()));
+    site.pass(1);
+    let before = site.paths.clone();
+    site.peers.get_mut("a").expect("there").alive = false;
+    site.effects.clear();
+    site.pass(1);
+    let asked =
+        |effect: &Effect| matches!(effect, Effect::Check(list) if list.silent == [(id("a"), "a:8554".to_owned())]);
+    assert!(site.effects.iter().any(asked), "{:?}", site.effects);
+    site.apply(Event::Checked(Checked { silent: vec![(id("a"), server_answers)], ..Checked::default() }));
+    (site, before)
+}
+
+#[test]
+fn cameras_of_a_suspect_are_taken_over_once_its_rtsp_port_is_silent_too() {
+    let (mut site, before) = with_a_suspect("", false);
+    assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()));
+    assert_ne!(site.paths, before);
+    let streams = site.share("a", [id("a"), id("b"), id("me")].into());
+    site.peers.get_mut("a").expect("there").alive = true;
+    site.delivers("a", &streams);
+    site.pass(12);
+    assert_eq!(site.paths, before, "it is back after all");
+
+    let (site, before) = with_a_suspect("", true);
+    assert_eq!(site.paths, before, "its agent alone is away");
+    let (site, before) = with_a_suspect("single_connection = true", false);
+    assert_eq!(site.paths, before, "the camera may still be connected to it");
+}
+
+#[test]
+fn cameras_of_a_node_that_is_ill_for_long_are_taken_over() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    let health = HealthReport { ills: vec![Ill::Rtsp], ..HealthReport::default() };
+    site.peers.get_mut("a").expect("there").load.as_mut().expect("set").health = Some(health);
+    site.pass(14);
+    assert_eq!(site.paths, before, "its MediaMTX may be started again");
+    site.pass(3);
+    assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()));
+}
+
+#[test]
+fn a_camera_whose_node_does_not_know_of_it_is_taken_in_by_one_that_does_and_given_back_later() {
+    let mut site = Site::at_work("");
+    let all: BTreeSet<NodeId> = [id("a"), id("b"), id("me")].into();
+    let mine = site.paths.clone();
+    site.delivers("b", &site.share("b", all.clone()));
+    // It was launched with the inventory of yesterday, which lacks one camera.
+    let of_a = site.share("a", all);
+    let score = |stream: &StreamName, node: &str| rendezvous_score(stream.as_str(), node, 1.0);
+    let falls_to_me = |stream: &&StreamName| score(stream, "me") > score(stream, "b");
+    let lacking = of_a.iter().find(falls_to_me).expect("the test needs other names").clone();
+    let known: BTreeSet<StreamName> = of_a.iter().filter(|stream| **stream != lacking).cloned().collect();
+    site.delivers("a", &known);
+    let report = |site: &mut Site, hash: String| {
+        site.peers.get_mut("a").expect("there").cameras =
+            Some(CamerasReport { inventory: Some(hash), ..CamerasReport::default() });
+    };
+    report(&mut site, "of yesterday".to_owned());
+    // A node that drains has it still, and looks for who is to have it.
+    let mut drains = Peer { facts: peer("late", Role::Ingestion).facts, node: id("late"), ..site.peers["b"].clone() };
+    drains.load.as_mut().expect("set").state = NodeState::Draining;
+    site.peers.insert("late", drains);
+    site.delivers("late", &[lacking.clone()].into());
+    site.pass(14);
+    assert_eq!(site.paths, mine, "the new one may be on its way");
+    site.pass(5);
+    let taken_in: BTreeSet<StreamName> = site.paths.difference(&mine).cloned().collect();
+    assert_eq!(taken_in, [lacking].into());
+
+    let newest = site.inventory.hash.clone();
+    report(&mut site, newest);
+    site.pass(5);
+    assert!(site.paths.is_superset(&taken_in), "nobody else delivers it yet");
+    site.delivers("a", &of_a);
+    site.pass(8);
+    assert_eq!(site.paths, mine);
+}
+
+#[test]
+fn cameras_of_a_node_whose_agent_starts_again_stay_there() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    let had = site.peers.get_mut("a").expect("there").cameras.replace(CamerasReport::default());
+    site.pass(4);
+    assert_eq!(site.paths, before, "it reads its inventory");
+    site.peers.get_mut("a").expect("there").cameras = had;
+    site.pass(20);
+    assert_eq!(site.paths, before);
+    site.peers.get_mut("a").expect("there").cameras = None;
+    site.pass(17);
+    assert_eq!(site.paths, site.share("me", [id("b"), id("me")].into()), "it has none");
+}
+
+#[test]
+fn cameras_that_a_restarted_agent_finds_in_mediamtx_are_no_news() {
+    let mut site = Site::new("");
+    site.paths = site.mine();
+    site.compare();
+    site.pass(1);
+    site.tell_inventory();
+    site.pass(7);
+    let taken = |event: &EventKind| matches!(event, EventKind::CamerasTaken { .. });
+    assert!(!site.events().iter().any(taken));
+    assert_eq!(site.paths, site.mine());
+}
+
+#[test]
+fn a_node_in_a_drain_is_no_taker_and_holds_each_camera_until_another_delivers_it() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    site.apply(Event::DrainOrdered { ticket: Ticket(1), order: DrainOrder { force: true, ..DrainOrder::default() } });
+    site.pass(5);
+    assert_eq!(site.paths, before);
+}
+
+#[test]
+fn without_a_good_inventory_everything_stays_as_it_is_and_an_alarm_says_so() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    site.apply(Event::Inventory(InventoryNews::Refused { problems: 2, first: "cameras.toml:1: x".into() }));
+    site.pass(5);
+    assert_eq!(site.paths, before);
+    assert!(site.world.node.cameras.report().problem.is_some_and(|problem| problem.contains("cameras.toml:1")));
+    assert!(site.events().iter().any(|event| matches!(event, EventKind::InventoryRefused { problems: 2, .. })));
+    site.tell_inventory();
+    assert_eq!(site.world.node.cameras.report().problem, None);
+
+    let mut restarted = Site::new("");
+    restarted.paths = before.clone();
+    restarted.compare();
+    restarted.apply(Event::Inventory(InventoryNews::Unavailable("gone".into())));
+    restarted.pass(60);
+    assert_eq!(restarted.paths, before, "paths of an earlier run are nobody else's yet");
+}
+
+#[test]
+fn a_camera_whose_entry_is_wrong_stays_as_it_is_and_holds_up_no_other() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    let broken = before.first().expect("some").clone();
+    let text: String = NAMES
+        .iter()
+        .map(|name| {
+            let scheme = if *name == broken.as_str() { "http" } else { "rtsp" };
+            format!("[[camera]]\nname = \"{name}\"\nurl = \"{scheme}://10.0.0.2/{name}\"\n")
+        })
+        .collect();
+    site.inventory = Arc::new(Inventory::parse(&text, "cameras.toml", &KEY).expect("a list of cameras"));
+    site.events();
+    site.tell_inventory();
+    site.pass(5);
+    assert_eq!(site.paths, before, "placed as ever");
+    let orders = site.world.node.cameras.orders.as_ref().expect("some");
+    assert_eq!((orders.keep.iter().collect::<Vec<_>>(), orders.pull.len()), (vec![&broken], before.len() - 1));
+    let report = site.world.node.cameras.report();
+    assert_eq!((report.wrong.first.as_slice(), report.listed), ([broken.clone()].as_slice(), 11));
+    assert!(report.problem.is_some_and(|problem| problem.contains("camera.url")), "named with its line");
+    let taken =
+        |event: &EventKind| matches!(event, EventKind::InventoryTaken { cameras: 11, wrong, .. } if wrong.count == 1);
+    assert!(site.events().iter().any(taken));
+
+    // Its name cannot be read any more: nobody knows whose entry it is, so nothing is let go of for want of one.
+    let nameless = text.replacen(&format!("name = \"{broken}\""), "nmae = \"x\"", 1);
+    site.inventory = Arc::new(Inventory::parse(&nameless, "cameras.toml", &KEY).expect("a list of cameras"));
+    site.tell_inventory();
+    site.pass(5);
+    assert!(site.paths.is_superset(&before), "{:?}", site.paths);
+    site.inventory = inventory(&NAMES, "");
+    site.tell_inventory();
+    site.pass(5);
+    assert!(site.paths.is_superset(&before), "{:?}", site.paths);
+    assert_eq!(site.world.node.cameras.report().problem, None);
+}
+
+#[test]
+fn a_camera_taken_out_of_the_inventory_goes_at_once() {
+    let mut site = Site::at_work("");
+    let gone = site.paths.first().expect("some").clone();
+    let left: Vec<&str> = NAMES.into_iter().filter(|name| *name != gone.as_str()).collect();
+    site.inventory = inventory(&left, "");
+    site.tell_inventory();
+    assert!(!site.paths.contains(&gone));
+}
+
+#[test]
+fn paths_that_mediamtx_lost_are_asked_for_again() {
+    let mut site = Site::at_work("");
+    site.effects.clear();
+    let had = std::mem::take(&mut site.paths);
+    site.pass(3);
+    assert!(site.effects.contains(&Effect::CheckPulls), "{had:?}");
+}
+
+#[test]
+fn unreachable_cameras_are_named_and_hold_up_no_other() {
+    let mut site = Site::at_work("");
+    let (before, away) = (site.paths.clone(), site.paths.first().expect("some").clone());
+    site.silent.insert(away.clone());
+    site.events();
+    site.pass(14);
+    let report = site.world.node.cameras.report();
+    assert_eq!((report.unreachable.count, &report.unreachable.first), (1, &vec![away.clone()]));
+    let why = [(away.clone(), CameraFault::Refused)].into();
+    assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![away.clone()], why }]);
+    let cameras = site.world.node.load(site.world.now).cameras;
+    assert_eq!(cameras, Some(before.len() as u32), "it keeps its place: nothing shrinks for a site without power");
+    site.silent.clear();
+    site.pass(7);
+    assert_eq!(site.events(), [EventKind::CamerasReachable { streams: vec![away] }]);
+    assert_eq!(site.paths, before);
+}
+
+#[test]
+fn a_camera_that_describes_its_pictures_and_sends_none_is_named() {
+    let mut site = Site::at_work("");
+    let hung = site.paths.first().expect("some").clone();
+    site.mute.insert(hung.clone());
+    site.events();
+    site.pass(28);
+    assert_eq!(site.events(), [], "some send three pictures a minute");
+    site.pass(4);
+    let why = [(hung.clone(), CameraFault::SendsNothing)].into();
+    assert_eq!(site.events(), [EventKind::CamerasUnreachable { streams: vec![hung], why }]);
+}
+
+#[test]
+fn a_camera_that_hangs_up_is_asked_at_once_until_it_answers_and_connected_to_anew() {
+    let mut site = Site::at_work("");
+    site.pass(1);
+    let (before, camera) = (site.paths.clone(), site.paths.first().expect("some").clone());
+    site.world.after(1000);
+    site.silent.insert(camera.clone());
+    let sample = site.sample();
+    site.effects.clear();
+    site.apply(Event::Server(Ok(sample)));
+    assert!(!site.paths.contains(&camera), "it does not answer yet");
+    let asked = site.world.now.mono;
+    site.world.after(250);
+    assert!(site.world.node.wake().is_some_and(|wake| (asked..=site.world.now.mono).contains(&wake)));
+    site.silent.clear();
+    site.apply(Event::Tick);
+    let asks = |effect: &&Effect| matches!(effect, Effect::AskCamera { camera: of, .. } if of.name == camera);
+    let brisk = site.effects.iter().any(|effect| matches!(effect, Effect::SetPace(Pace::Brisk)));
+    assert_eq!((site.effects.iter().filter(asks).count(), brisk, &site.paths), (2, true, &before));
+}
+
+#[test]
+fn a_drain_lets_go_of_cameras_also_where_their_inventory_cannot_be_read() {
+    let mut site = Site::at_work("");
+    let before = site.paths.clone();
+    site.world.node.cameras.inventory = None;
+    site.delivers("a", &before);
+    let order = DrainOrder { force: true, ..DrainOrder::default() };
+    site.apply(Event::DrainOrdered { ticket: Ticket(1), order });
+    site.pass(40);
+    assert!(site.paths.is_empty(), "{:?}", site.paths);
+}
+
+#[test]
+fn a_distribution_node_is_not_left_with_the_picture_that_mediamtx_shows_in_a_cameras_stead() {
+    let mut site = Site::at_work("");
+    let camera = site.paths.first().expect("some").clone();
+    site.pulls.insert(("d", camera.clone()));
+    let look = |site: &mut Site| {
+        let mut sample = site.sample();
+        let path = sample.paths.iter_mut().find(|path| path.name == camera.as_str()).expect("listed");
+        (path.available, path.source) = (false, String::new());
+        site.effects.clear();
+        site.apply(Event::Server(Ok(sample)));
+        site.effects.iter().filter(|effect| matches!(effect, Effect::Disconnect { .. })).count()
+    };
+    assert_eq!(look(&mut site), 0, "nobody else has the camera");
+    site.delivers("a", &[camera.clone()].into());
+    site.apply(Event::Peers(site.peers.values().cloned().collect()));
+    assert_eq!(look(&mut site), 1);
+}
+
+#[test]
+fn nodes_without_an_inventory_get_no_cameras() {
+    let mut site = Site::new("");
+    for peer in site.peers.values_mut() {
+        peer.cameras = None;
+    }
+    site.tell_inventory();
+    site.compare();
+    site.pass(7);
+    assert_eq!(site.paths, NAMES.map(name).into());
+}

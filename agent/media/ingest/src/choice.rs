@@ -1,0 +1,68 @@
+//! Which node takes a camera: the same one at every balancer, unless that has more than its share. No I/O.
+
+use std::cmp::Reverse;
+
+use mtxfleet_rtsp::node::Node;
+use mtxfleet_wire::{NodeId, Role, rendezvous_score};
+
+/// A node may have so much more than its share before cameras go to their next one.
+const OVER_SHARE: f64 = 1.25;
+
+/// Nodes that take new cameras, the best first: by rendezvous hashing with bounded loads.
+pub fn ranked(nodes: &[Node], path: &str, load: impl Fn(&NodeId) -> usize) -> Vec<Node> {
+    let mut open: Vec<&Node> = nodes.iter().filter(|node| node.role == Role::Ingestion && node.is_open).collect();
+    let all: usize = open.iter().map(|node| load(&node.id)).sum();
+    let weights: f64 = open.iter().map(|node| node.weight).sum();
+    let is_full = |node: &Node| load(&node.id) as f64 * weights >= (all + 1) as f64 * node.weight * OVER_SHARE;
+    // Positive, so that its bits are in its order.
+    let score = |node: &Node| Reverse(rendezvous_score(path, node.id.as_str(), node.weight).to_bits());
+    open.sort_by_cached_key(|node| (!node.is_alive, is_full(node), score(node)));
+    open.into_iter().cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::publishing::tests::example_node;
+
+    fn nodes(count: usize) -> Vec<Node> {
+        (0..count).map(|number| example_node(number, ([127, 0, 0, 1], 1).into())).collect()
+    }
+
+    #[test]
+    fn nodes_of_other_zones_get_next_to_no_camera_while_those_beside_the_balancer_have_room() {
+        let (mut nodes, mut load) = (nodes(6), BTreeMap::<NodeId, usize>::new());
+        nodes[2..].iter_mut().for_each(|node| node.weight = 1.0);
+        for camera in 0..300 {
+            let best = ranked(&nodes, &format!("cam{camera}"), |node| load.get(node).copied().unwrap_or_default());
+            *load.entry(best[0].id.clone()).or_default() += 1;
+        }
+        assert!(load[&nodes[0].id] + load[&nodes[1].id] >= 290, "{load:?}");
+    }
+
+    #[test]
+    fn a_camera_has_one_place_and_no_node_has_much_more_than_its_share() {
+        let mut load: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for camera in 0..400 {
+            let path = format!("cam{camera}");
+            let best = ranked(&nodes(4), &path, |node| load.get(node).copied().unwrap_or_default()).swap_remove(0);
+            *load.entry(best.id).or_default() += 1;
+        }
+        assert!(load.len() == 4 && load.values().all(|count| (75..=126).contains(count)), "{load:?}");
+        let place = |nodes: &[Node]| ranked(nodes, "site/gate", |_| 1).swap_remove(0).id;
+        let (mut four, here) = (nodes(4), place(&nodes(4)));
+        four.reverse();
+        assert_eq!(place(&four), here, "in whatever order they are told");
+    }
+
+    #[test]
+    fn one_that_is_closed_or_distributes_gets_none_and_one_that_is_silent_is_the_last() {
+        let mut nodes = nodes(4);
+        nodes[3].role = Role::Distribution;
+        (nodes[0].is_open, nodes[1].is_alive) = (false, false);
+        let ranked = ranked(&nodes, "cam1", |_| 0);
+        assert_eq!(ranked, [nodes[2].clone(), nodes[1].clone()]);
+    }
+}

@@ -1,0 +1,145 @@
+//! A connection until it is known what it is. Its requests are passed on to a node as they are, and so are the answers.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mtxfleet_fanout::message::{Headers as _, interleaved};
+use mtxfleet_rtsp::{Counted, Socket, Splice, UNAVAILABLE, path};
+use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+
+use crate::Publishing;
+use crate::handshake::{self, Connection, Handshake, next};
+use crate::held::Held;
+
+/// A client that says nothing for so long, or a node that does not answer. What a node asks for a login may be slow.
+const SILENT_FOR: Duration = Duration::from_secs(60);
+
+/// What a camera has said so far, as far as its node accepted it.
+#[derive(Default)]
+struct Accepted {
+    announce: Option<Request<Vec<u8>>>,
+    /// With the interleaved channel of each.
+    setups: Vec<(Request<Vec<u8>>, u8)>,
+    /// Something of it is good for this one node only.
+    cannot_be_held: Option<&'static str>,
+}
+
+pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr) -> io::Result<()> {
+    let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
+        let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
+        splice.run(&publishing.settings.successor).await
+    };
+    let mut read = BytesMut::new();
+    // What is no RTSP may be RTSP in HTTP: a node knows.
+    let mut message = in_time(next(&mut client, &mut read)).await;
+    let path = match &message {
+        Ok(Some((Message::Request(request), _))) => path(request).to_owned(),
+        Ok(None) => return Ok(()),
+        _ => String::new(),
+    };
+    let Some(mut node) = reach(publishing, &path, address).await else {
+        tracing::warn!(client = %address, path, "no ingestion node can be reached");
+        return client.write_all(UNAVAILABLE).await;
+    };
+    let mut accepted = Accepted::default();
+    loop {
+        let (request, bytes) = match message {
+            Ok(Some((Message::Request(request), bytes))) => (request, bytes),
+            Ok(None) => return Ok(()),
+            Ok(Some((_, bytes))) => return splice(client, node, &[&bytes, &read]).await,
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+                node._counted = Counted::default();
+                return splice(client, node, &[&read]).await;
+            }
+            Err(error) => return Err(error),
+        };
+        let is_announced = accepted.announce.is_some();
+        match request.method() {
+            Method::Describe | Method::Play => return splice(client, node, &[&bytes, &read]).await,
+            Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
+            _ => {}
+        }
+        node.socket.write_all(&bytes).await?;
+        let answer = loop {
+            match in_time(next(&mut node.socket, &mut node.read)).await? {
+                Some((Message::Response(answer), bytes)) => {
+                    client.write_all(&bytes).await?;
+                    break answer;
+                }
+                Some((_, bytes)) => client.write_all(&bytes).await?,
+                None => return Ok(()),
+            }
+        };
+        node.note_session(&answer);
+        publishing.settings.logins.answered(address, &request, answer.status());
+        if answer.status() == StatusCode::Ok {
+            accepted.note(&request, &answer);
+            if *request.method() == Method::Record {
+                let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
+                    let why = accepted.cannot_be_held.unwrap_or("it announced nothing");
+                    publishing.sums().passed_on += 1;
+                    tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
+                    return splice(client, node, &[&read]).await;
+                };
+                let handshake = Handshake { client: address, announce, setups: accepted.setups, record: request };
+                Held::new(publishing, client, read, handshake, node).run().await;
+                return Ok(());
+            }
+        }
+        message = loop {
+            tokio::select! {
+                message = in_time(next(&mut client, &mut read)) => break message,
+                // A node leaves those whom it refuses.
+                message = next(&mut node.socket, &mut node.read) => match message? {
+                    Some((_, bytes)) => client.write_all(&bytes).await?,
+                    None => return Ok(()),
+                },
+            }
+        };
+    }
+}
+
+impl Accepted {
+    fn note(&mut self, request: &Request<Vec<u8>>, answer: &Response<Vec<u8>>) {
+        if !handshake::can_be_repeated(request) {
+            self.cannot_be_held = Some("its login is by Digest");
+        }
+        match request.method() {
+            Method::Announce => (self.announce, self.setups) = (Some(request.clone()), Vec::new()),
+            Method::Setup => {
+                let transport = answer.text(&headers::TRANSPORT).unwrap_or_default();
+                match interleaved(transport) {
+                    Some(Some((rtp, rtcp))) => {
+                        let mut request = request.clone();
+                        let agreed = format!("RTP/AVP/TCP;unicast;interleaved={rtp}-{rtcp};mode=record");
+                        request.insert_header(headers::TRANSPORT, agreed);
+                        self.setups.push((request, rtp));
+                    }
+                    _ => self.cannot_be_held = Some("its packets do not come over this connection"),
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn in_time<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(SILENT_FOR, waits).await?
+}
+
+/// The first node that can be reached.
+async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<Connection> {
+    for node in publishing.ranked(path) {
+        match publishing.connect(&node, client).await {
+            Ok(connection) => return Some(connection),
+            Err(error) => tracing::info!(node = %node.id, %error, "cannot be reached: the next one is tried"),
+        }
+    }
+    None
+}

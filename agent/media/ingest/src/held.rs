@@ -1,0 +1,388 @@
+//! One camera that publishes: its packets go into the ring, and from there to its node, or to two of them.
+
+mod succession;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use mtxfleet_fanout::message::parse;
+use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::{Call, Socket, path};
+use mtxfleet_wire::{Mono, NodeId};
+use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
+pub(crate) use succession::take_over;
+use tokio::io::AsyncWriteExt as _;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval_at, timeout};
+use tokio_util::io::{poll_read_buf, poll_write_buf};
+
+use crate::handshake::{Connection, Handshake};
+use crate::leg::{Leg, LegEvent};
+use crate::plan::{EndReason, LegId, OPENS_WITHIN, OpenError, Order, PathState, Plan};
+use crate::publishing::{Claim, Publishing};
+use crate::ring::{MOST_BYTES, Ring, StartPoint};
+use crate::video::{PacketKind, Video};
+
+/// At the plan, and so at what has become of the nodes.
+const LOOKED_EVERY: Duration = Duration::from_millis(100);
+
+/// What a node had read when it failed, and may not have recorded or passed on.
+const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
+
+/// MediaMTX begins a recording anew, two seconds later, where packets are 5 s ahead of the clock since its beginning (v1.20.1,
+/// `ntpDriftTolerance`). What is sent at once has to stay below.
+const SENT_AT_ONCE: Duration = Duration::from_millis(4500);
+
+/// A camera that says nothing for so long has gone without a word. MediaMTX waits as long, as `mtxfleet render mediamtx` sets it up.
+const SILENT_FOR: Duration = Duration::from_secs(25);
+
+/// When the camera has gone, its node is given the last packets for so long.
+const LAST_PACKETS: Duration = Duration::from_secs(5);
+
+/// Free space for one read.
+const READ_SIZE: usize = 8 * 1024;
+/// Packets lie behind one another in pieces of memory of this size.
+const PIECE: usize = 64 * 1024;
+
+/// A camera that takes no reports gets none.
+const MOST_ANSWERS: usize = 16 * 1024;
+
+pub(crate) struct Held {
+    publishing: Arc<Publishing>,
+    handshake: Arc<Handshake>,
+    claim: Claim,
+    session: Option<String>,
+    camera: Socket,
+    read: BytesMut,
+    answers: BytesMut,
+    video: Option<Video>,
+    ring: Ring,
+    plan: Plan,
+    legs: Vec<Leg>,
+    tasks: JoinSet<Event>,
+    /// When its task was woken last.
+    now: Mono,
+    /// When the packets came that the last node may not have passed on.
+    wanted: Option<Mono>,
+    /// When the camera went.
+    gone: Option<Mono>,
+}
+
+enum Event {
+    /// Something has come from the camera.
+    Read,
+    /// The camera's connection is over.
+    Ended,
+    /// Of the leg at this index.
+    Leg(usize, LegEvent),
+    Opened(LegId, NodeId, Result<Connection, OpenError>),
+    /// The owner's connection is over, and this was found at its node.
+    Closed(LegId, PathState),
+    /// The successor, for the time that this says.
+    Called(Call, u32),
+    Look,
+}
+
+impl Held {
+    /// `read` is what has come of the camera's packets.
+    pub(crate) fn new(
+        publishing: &Arc<Publishing>,
+        camera: Socket,
+        read: BytesMut,
+        handshake: Handshake,
+        connection: Connection,
+    ) -> Self {
+        let (now, path) = (publishing.now(), path(&handshake.announce));
+        tracing::info!(path, client = %handshake.client, node = %connection.node, "a camera publishes");
+        let (mut ring, video) = (Ring::new(MOST_BYTES), Video::new(handshake.announce.body(), &handshake.setups));
+        ring.bridge.h264 = video.as_ref().and_then(Video::h264);
+        Self {
+            publishing: Arc::clone(publishing),
+            claim: publishing.claim(path),
+            session: connection.session.clone(),
+            camera,
+            read,
+            answers: BytesMut::new(),
+            video,
+            plan: Plan::new(connection.node.clone(), now),
+            legs: vec![Leg::new(0, handshake.url(), connection, &ring, StartPoint::default(), now)],
+            handshake: Arc::new(handshake),
+            ring,
+            tasks: JoinSet::new(),
+            now,
+            wanted: None,
+            gone: None,
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        self.call_successor(0);
+        let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
+        // All cameras at the same moments, so that the process is woken once for them.
+        let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        self.take();
+        let mut heard = self.now;
+        let why = loop {
+            let Self { camera, read, answers, legs, ring, tasks, now, gone, .. } = &mut self;
+            let event = tokio::select! {
+                event = poll_fn(|cx| poll_camera(cx, camera, answers, gone.is_none().then_some(read))) => event,
+                event = poll_fn(|cx| poll_legs(cx, legs, ring, *now)) => event,
+                Some(Ok(event)) = tasks.join_next() => event,
+                _ = looks.tick() => Event::Look,
+                () = &mut superseded => break "another one publishes".to_owned(),
+            };
+            self.now = self.publishing.now();
+            match event {
+                Event::Read => {
+                    heard = self.now;
+                    self.take();
+                    if self.gone.is_none() {
+                        continue;
+                    }
+                }
+                Event::Ended => self.finish(),
+                Event::Leg(index, event) => self.hear(index, event),
+                Event::Opened(id, node, opened) => self.opened(id, node, opened),
+                Event::Closed(id, found) => self.plan.closed(id, found, self.now),
+                Event::Called(call, tries) => match self.give(call).await {
+                    Ok(()) => return,
+                    Err(error) => {
+                        tracing::info!(path = self.claim.path, %error, "a camera stays with this process for now");
+                        self.call_successor(tries + 1);
+                    }
+                },
+                Event::Look => self.send(),
+            }
+            if let Some(why) = self.follow_plan() {
+                break why.to_string();
+            }
+            let is_all_read = self.owner().is_some_and(|leg| leg.is_done(&self.ring));
+            match self.gone {
+                None if self.now.since(heard) >= SILENT_FOR => break "it is silent".to_owned(),
+                Some(since) if is_all_read || self.now.since(since) >= LAST_PACKETS => break "it has left".to_owned(),
+                _ => {}
+            }
+        };
+        tracing::info!(path = self.claim.path, client = %self.handshake.client, why, "a camera publishes no more");
+        // The answer to its last word.
+        _ = timeout(LOOKED_EVERY, self.camera.write_all(&self.answers)).await;
+    }
+
+    /// Takes what has come from the camera.
+    fn take(&mut self) {
+        let mut is_over = false;
+        loop {
+            self.keep_packets(self.now);
+            let length = match self.read.first() {
+                None | Some(b'$') => break,
+                // Stray bytes are passed over, as MediaMTX does.
+                Some(byte) if !byte.is_ascii_uppercase() => 1,
+                Some(_) => match parse(&self.read) {
+                    Ok(None) => break,
+                    Ok(Some((message, length))) => {
+                        if let Message::Request(request) = message {
+                            is_over |= *request.method() == Method::Teardown;
+                            self.answer(&request);
+                        }
+                        length
+                    }
+                    Err(_) => self.read.iter().take_while(|byte| **byte != b'$').count(),
+                },
+            };
+            self.read.advance(length);
+        }
+        if self.read.capacity() - self.read.len() < READ_SIZE {
+            self.read.reserve(PIECE);
+        }
+        self.send();
+        if is_over {
+            self.finish();
+        }
+    }
+
+    /// The camera has left: its nodes are asked at once whether they have read everything.
+    fn finish(&mut self) {
+        self.gone = Some(self.now);
+        self.legs.iter_mut().for_each(Leg::ask_at_once);
+        self.send();
+    }
+
+    /// Whole packets with which what was read begins, and which came then.
+    fn keep_packets(&mut self, came: Mono) {
+        let mut length = 0;
+        while let [b'$', channel, high, low, rest @ ..] = &self.read[length..]
+            && let Some(packet) = rest.get(..usize::from(u16::from_be_bytes([*high, *low])))
+        {
+            let next = 4 + packet.len();
+            let PacketKind { begins, is_late, is_keyframe } =
+                self.video.as_mut().map(|video| video.look(*channel, packet)).unwrap_or_default();
+            if begins {
+                self.keep(came, std::mem::take(&mut length));
+                self.ring.begin_frame(came, is_late);
+            }
+            if is_keyframe {
+                self.ring.mark_keyframe();
+            }
+            length += next;
+        }
+        self.keep(came, length);
+    }
+
+    fn keep(&mut self, came: Mono, length: usize) {
+        if length > 0 {
+            self.ring.push(came, self.read.split_to(length).freeze());
+        }
+    }
+
+    /// What a camera asks while it records: it keeps its session alive, or pauses, which its node takes for silence.
+    fn answer(&mut self, request: &Request<Vec<u8>>) {
+        let status = match request.method() {
+            Method::Announce | Method::Describe | Method::Setup | Method::Play => StatusCode::MethodNotValidInThisState,
+            _ => StatusCode::Ok,
+        };
+        let mut answer = Response::builder(Version::V1_0, status).build(Vec::new());
+        if let Some(sequence) = request.header(&headers::CSEQ) {
+            answer.insert_header(headers::CSEQ, sequence.clone());
+        }
+        if let Some(session) = &self.session {
+            answer.insert_header(headers::SESSION, session.clone());
+        }
+        let mut bytes = Vec::new();
+        // Writing to memory does not fail.
+        _ = answer.write(&mut bytes);
+        // Who asks on and reads nothing gets no more.
+        if self.answers.len() + bytes.len() <= MOST_ANSWERS {
+            self.answers.extend_from_slice(&bytes);
+        }
+    }
+
+    fn send(&mut self) {
+        for index in (0..self.legs.len()).rev() {
+            let leg = &mut self.legs[index];
+            let sent = leg.send(&self.ring, self.now);
+            if leg.skipped_bytes > 0 && self.plan.owner() == Some(leg.id) {
+                self.publishing.sums().lost_bytes += std::mem::take(&mut leg.skipped_bytes);
+            }
+            if let Err(error) = sent {
+                self.hear(index, LegEvent::Closed(error.to_string()));
+            }
+        }
+    }
+
+    fn hear(&mut self, index: usize, event: LegEvent) {
+        let is_owner = self.plan.owner() == Some(self.legs[index].id);
+        match event {
+            LegEvent::Data(data) if is_owner && self.answers.len() + data.len() <= MOST_ANSWERS => {
+                self.answers.extend_from_slice(&data);
+            }
+            LegEvent::Data(_) => {}
+            // It is asked for the rest at once.
+            LegEvent::HasRead if self.gone.is_some() => self.send(),
+            LegEvent::HasRead => {}
+            LegEvent::Closed(why) => {
+                let leg = self.legs.remove(index);
+                tracing::info!(path = self.claim.path, node = %leg.connection.node, why, "a node has a camera no more");
+                if !is_owner {
+                    return self.plan.closed(leg.id, PathState::Free, self.now);
+                }
+                self.wanted = Some(self.may_lack(&leg));
+                let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
+                let node =
+                    publishing.settings.nodes.borrow().iter().find(|node| node.id == leg.connection.node).cloned();
+                self.tasks.spawn(async move {
+                    let found = match node {
+                        Some(node) => handshake.path_state(&publishing, &node).await,
+                        None => PathState::Gone,
+                    };
+                    Event::Closed(leg.id, found)
+                });
+            }
+        }
+    }
+
+    /// When the first packet came that a node may not have passed on.
+    fn may_lack(&self, leg: &Leg) -> Mono {
+        let unread = self.ring.came(leg.has_read()).unwrap_or(self.now);
+        Mono(unread.0.saturating_sub(PASSED_ON_WITHIN))
+    }
+
+    fn opened(&mut self, id: LegId, node: NodeId, opened: Result<Connection, OpenError>) {
+        let now = self.now;
+        let connection = match opened {
+            Ok(connection) => connection,
+            Err(why) => {
+                tracing::warn!(path = self.claim.path, %node, %why, "a node does not take a camera");
+                return self.plan.failed(id, &why, now);
+            }
+        };
+        let late = self.owner().filter(|leg| leg.is_late(now)).map(|leg| self.may_lack(leg));
+        let failed = self.wanted.take().or(late);
+        self.publishing.sums().moved += 1;
+        self.publishing.sums().rescued += u64::from(failed.is_some());
+        let oldest = Mono(now.0.saturating_sub(SENT_AT_ONCE));
+        let begin = self.ring.start(failed.unwrap_or(now), oldest);
+        let ago = self.ring.came(begin.at).map(|came| now.since(came));
+        tracing::info!(path = self.claim.path, %node, is_rescue = failed.is_some(), ?ago, "a camera is published at another node");
+        self.legs.push(Leg::new(id, self.handshake.url(), connection, &self.ring, begin, now));
+        self.plan.opened(id, now);
+        self.send();
+    }
+
+    /// Why the camera has to go, if it has to.
+    fn follow_plan(&mut self) -> Option<EndReason> {
+        let now = self.now;
+        let nodes = Arc::clone(&self.publishing.settings.nodes.borrow());
+        let ranked = || self.publishing.ranked(&self.claim.path);
+        let is_stuck = |id| self.legs.iter().any(|leg| leg.id == id && leg.is_stuck(now));
+        for order in self.plan.step(now, &nodes, ranked, is_stuck) {
+            match order {
+                Order::Open(id, node) => self.open(id, node),
+                Order::Close(id) => self.legs.retain(|leg| leg.id != id),
+                Order::End(why) => return Some(why),
+            }
+        }
+        None
+    }
+
+    fn open(&mut self, id: LegId, node: Node) {
+        let (publishing, handshake) = (Arc::clone(&self.publishing), Arc::clone(&self.handshake));
+        self.tasks.spawn(async move {
+            let opened = timeout(OPENS_WITHIN, handshake.repeat(&publishing, &node)).await;
+            let opened = opened.unwrap_or_else(|_| Err(OpenError::Unreachable("it does not answer".to_owned())));
+            Event::Opened(id, node.id, opened)
+        });
+    }
+
+    fn owner(&self) -> Option<&Leg> {
+        self.legs.iter().find(|leg| self.plan.owner() == Some(leg.id))
+    }
+}
+
+/// Writes what the camera is owed, and reads from it unless it has gone.
+fn poll_camera(
+    cx: &mut Context<'_>,
+    camera: &mut Socket,
+    answers: &mut BytesMut,
+    read: Option<&mut BytesMut>,
+) -> Poll<Event> {
+    while !answers.is_empty()
+        && let Poll::Ready(written) = poll_write_buf(Pin::new(camera), cx, answers)
+    {
+        if !matches!(written, Ok(1..)) {
+            answers.clear();
+        }
+    }
+    let Some(read) = read else { return Poll::Pending };
+    poll_read_buf(Pin::new(camera), cx, read).map(|read| if let Ok(1..) = read { Event::Read } else { Event::Ended })
+}
+
+fn poll_legs(cx: &mut Context<'_>, legs: &mut [Leg], ring: &Ring, now: Mono) -> Poll<Event> {
+    let mut polled =
+        legs.iter_mut().enumerate().map(|(index, leg)| leg.poll(cx, ring, now).map(|event| Event::Leg(index, event)));
+    polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+}

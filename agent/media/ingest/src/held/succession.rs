@@ -1,0 +1,108 @@
+//! A camera goes to the process that has taken over: its connection, that to its node, and what is kept of it. Neither notices.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mtxfleet_fanout::message::parse;
+use mtxfleet_rtsp::{Call, Errand, Socket, adopt, file, path};
+use mtxfleet_wire::{Mono, NodeId};
+use rtsp_types::{Message, Request};
+use serde::{Deserialize, Serialize};
+
+use super::{Event, Held};
+use crate::Publishing;
+use crate::handshake::{self, Handshake};
+
+#[derive(Serialize, Deserialize)]
+struct Handover {
+    client: SocketAddr,
+    announce: Vec<u8>,
+    setups: Vec<(Vec<u8>, u8)>,
+    record: Vec<u8>,
+    /// As the camera knows it, what it sent of its next packet, and what it is owed.
+    session: Option<String>,
+    read: Vec<u8>,
+    answers: Vec<u8>,
+    node: NodeId,
+    node_session: Option<String>,
+    node_read: Vec<u8>,
+    /// How old each piece of the ring is, and how long. Their bytes follow.
+    kept: Vec<(Duration, usize)>,
+}
+
+impl Held {
+    pub(super) fn call_successor(&mut self, tries: u32) {
+        // What goes through TLS, at either end, stays here.
+        if file(&self.camera).is_some() && self.legs.iter().all(|leg| file(&leg.connection.socket).is_some()) {
+            let successor = self.publishing.settings.successor.clone();
+            self.tasks.spawn(async move { Event::Called(successor.call(&Errand::Camera, tries).await, tries) });
+        }
+    }
+
+    pub(super) async fn give(&mut self, mut call: Call) -> io::Result<()> {
+        let leg = match &self.legs[..] {
+            [leg] if self.plan.is_settled() && leg.is_idle(&self.ring) && self.gone.is_none() => leg,
+            _ => return Err(io::Error::other("it is between two nodes, or its node is behind")),
+        };
+        let files = file(&self.camera).zip(file(&leg.connection.socket));
+        let files: [_; 2] = files.ok_or_else(|| io::Error::other("its node speaks TLS"))?.into();
+        let (now, handshake) = (self.now, &self.handshake);
+        let handover = Handover {
+            client: handshake.client,
+            announce: handshake::bytes(&handshake.announce),
+            setups: handshake.setups.iter().map(|(setup, channel)| (handshake::bytes(setup), *channel)).collect(),
+            record: handshake::bytes(&handshake.record),
+            session: self.session.clone(),
+            read: self.read.to_vec(),
+            answers: self.answers.to_vec(),
+            node: leg.connection.node.clone(),
+            node_session: leg.connection.session.clone(),
+            node_read: leg.connection.read.to_vec(),
+            kept: self.ring.chunks().map(|(came, bytes)| (now.since(came), bytes.len())).collect(),
+        };
+        let kept = self.ring.chunks().map(|(_, bytes)| bytes).collect::<Vec<_>>().concat();
+        call.say(&handover, &files).await?;
+        call.send(&kept, &[]).await?;
+        call.give().await
+    }
+}
+
+pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> io::Result<()> {
+    let (handover, files) = call.hear::<Handover>().await?;
+    let (kept, _) = call.receive().await?;
+    let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+    let setups = handover.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+    let handshake = Handshake {
+        client: handover.client,
+        announce: request(&handover.announce)?,
+        setups: setups.collect::<io::Result<_>>()?,
+        record: request(&handover.record)?,
+    };
+    if publishing.holds(path(&handshake.announce)) {
+        return Err(io::Error::other("a later one publishes for it"));
+    }
+    let (camera, mut connection) =
+        (Socket::Left(adopt(camera)?), publishing.connection(handover.node, Socket::Left(adopt(node)?)));
+    (connection.read, connection.session) = (handover.node_read[..].into(), handover.node_session);
+    call.take().await?;
+    let mut held = Held::new(publishing, camera, BytesMut::new(), handshake, connection);
+    let (now, mut kept) = (held.now, &kept[..]);
+    for (age, length) in handover.kept {
+        held.read.extend_from_slice(kept.split_off(..length).unwrap_or_default());
+        held.keep_packets(Mono(now.0.saturating_sub(age)));
+    }
+    held.legs[0].has_all_of(&held.ring);
+    (held.session, held.read, held.answers) = (handover.session, handover.read[..].into(), handover.answers[..].into());
+    held.run().await;
+    Ok(())
+}
+
+fn request(bytes: &[u8]) -> io::Result<Request<Vec<u8>>> {
+    match parse(bytes)? {
+        Some((Message::Request(request), _)) => Ok(request),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}

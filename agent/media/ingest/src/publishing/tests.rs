@@ -1,0 +1,207 @@
+//! Whole connections, with a node that answers all requests alike, sends packets back, and leaves after TEARDOWN.
+
+use std::time::Duration;
+
+use mtxfleet_rtsp::node::Encryption;
+use mtxfleet_wire::Role;
+use rtsp_types::{Message, Method};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::*;
+use crate::handshake::next;
+
+const ACCEPTS: &str = "200 OK\r\nSession: 1\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
+/// The same, and it does not say what it has read.
+const FREEZES: &str = "200 OK\r\nSession: 2\r\nTransport: RTP/AVP/TCP;unicast;interleaved=0-1";
+const REFUSES: &str = "401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"";
+
+pub(crate) fn example_node(number: usize, rtsp: SocketAddr) -> Node {
+    let (id, role) = (NodeId::new(format!("ingest-{number}")).unwrap(), Role::Ingestion);
+    Node {
+        id,
+        role,
+        rtsp,
+        encryption: Encryption::Plain,
+        weight: 100.0,
+        is_open: true,
+        is_alive: true,
+        answers: true,
+        agent: None,
+    }
+}
+
+async fn node(answer: &'static str) -> Node {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let rtsp = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut camera, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut read = BytesMut::new();
+                while let Ok(Some((message, bytes))) = next(&mut camera, &mut read).await {
+                    let Message::Request(request) = message else {
+                        _ = camera.write_all(&bytes).await;
+                        continue;
+                    };
+                    if answer == FREEZES && *request.method() == Method::GetParameter {
+                        continue;
+                    }
+                    _ = camera.write_all(format!("RTSP/1.0 {answer}\r\n\r\n").as_bytes()).await;
+                    if *request.method() == Method::Teardown {
+                        return;
+                    }
+                }
+            });
+        }
+    });
+    example_node(1, rtsp)
+}
+
+/// A camera's end of a connection that is served.
+async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
+    connect_among(watch::channel(Arc::new(vec![node(answer).await])).1)
+}
+
+fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
+    let publishing = Publishing::new(PublishSettings {
+        nodes,
+        send_proxy: false,
+        successor: Successor::default(),
+        logins: Logins::default(),
+    });
+    let (camera, socket) = duplex(64 * 1024);
+    let client = ([192, 0, 2, 1], 5000).into();
+    let serving = Arc::clone(&publishing);
+    let served = tokio::spawn(async move { drop(serving.serve(Socket::Right(Box::new(socket)), client).await) });
+    (publishing, camera, served)
+}
+
+async fn ask(camera: &mut DuplexStream, method: &str) -> String {
+    let more = if method == "SETUP" { "Transport: RTP/AVP/TCP;unicast;interleaved=0-1\r\n" } else { "" };
+    let request = format!("{method} rtsp://127.0.0.1/cam1 RTSP/1.0\r\nCSeq: 1\r\n{more}\r\n");
+    camera.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = BytesMut::new();
+    while !answer.ends_with(b"\r\n\r\n") {
+        assert_ne!(camera.read_buf(&mut answer).await.unwrap(), 0, "closed after {answer:?}");
+    }
+    String::from_utf8_lossy(&answer).into_owned()
+}
+
+#[tokio::test]
+async fn a_camera_is_refused_as_by_its_node_and_may_try_again_until_that_leaves() {
+    let (publishing, mut camera, _served) = connect(REFUSES).await;
+    for method in ["ANNOUNCE", "ANNOUNCE", "TEARDOWN"] {
+        assert_eq!(ask(&mut camera, method).await, format!("RTSP/1.0 {REFUSES}\r\n\r\n"));
+    }
+    let left = timeout(Duration::from_secs(10), camera.read_u8()).await.expect("in time");
+    assert_eq!(left.unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
+    assert_eq!(publishing.status(), Status::default());
+}
+
+#[tokio::test]
+async fn a_camera_that_went_without_a_word_is_let_go() {
+    let (publishing, mut camera, served) = connect(ACCEPTS).await;
+    for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+        ask(&mut camera, method).await;
+    }
+    // The answer comes before the camera is held.
+    while publishing.status().cameras.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    tokio::time::pause();
+    timeout(Duration::from_secs(60), served).await.expect("in time").unwrap();
+    assert!(publishing.status().cameras.is_empty());
+}
+
+#[tokio::test]
+async fn a_packet_behind_stray_bytes_reaches_the_node() {
+    let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
+    for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+        ask(&mut camera, method).await;
+    }
+    for stray in [&b"\r\n"[..], b"\0\0\0", b"X\xff"] {
+        camera.write_all(&[stray, b"$\0\0\x01a"].concat()).await.unwrap();
+        let mut back = [0; 5];
+        timeout(Duration::from_secs(10), camera.read_exact(&mut back)).await.expect("in time").unwrap();
+        assert_eq!(&back, b"$\0\0\x01a", "{stray:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_camera_may_pause_and_record_again() {
+    let (_publishing, mut camera, _served) = connect(ACCEPTS).await;
+    for method in ["ANNOUNCE", "SETUP", "RECORD", "PAUSE", "RECORD"] {
+        assert!(ask(&mut camera, method).await.starts_with("RTSP/1.0 200 "), "{method}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_half_of_rtsp_in_http_does_not_drive_the_second_to_another_node() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let nodes = (1..=3).map(|number| example_node(number, listener.local_addr().unwrap()));
+    let (publishing, mut camera, _served) = connect_among(watch::channel(Arc::new(nodes.collect())).1);
+    let before = publishing.ranked("");
+    camera.write_all(b"GET /cam1 HTTP/1.0\r\n\r\n").await.unwrap();
+    let passed = async { listener.accept().await?.0.read_u8().await };
+    assert_eq!(timeout(Duration::from_secs(10), passed).await.expect("in time").unwrap(), b'G');
+    assert_eq!(publishing.ranked(""), before);
+}
+
+#[tokio::test]
+async fn the_later_camera_of_a_path_supersedes_the_earlier_one_and_outlasts_it() {
+    let (publishing, ..) = connect(ACCEPTS).await;
+    let (earlier, later) = (publishing.claim("cam1"), publishing.claim("cam1"));
+    assert!(earlier.superseded.is_cancelled());
+    drop(earlier);
+    assert!(publishing.holds("cam1") && !later.superseded.is_cancelled());
+    drop(later);
+    assert!(!publishing.holds("cam1"));
+}
+
+#[tokio::test]
+async fn a_camera_goes_on_at_the_next_node_when_its_own_drains_and_ends_with_its_teardown() {
+    let (first, next) = (node(ACCEPTS).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, served) = connect_among(known);
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next.clone()]));
+        while publishing.status().moved == 0 {
+            tokio::task::yield_now().await;
+        }
+        camera.write_all(b"$\0\0\x01a").await.unwrap();
+        let mut back = [0; 5];
+        camera.read_exact(&mut back).await.unwrap();
+        assert_eq!((&back, publishing.load.of(&next.id)), (b"$\0\0\x01a", 1));
+        assert!(ask(&mut camera, "TEARDOWN").await.starts_with("RTSP/1.0 200 "), "the older node is not heard");
+        served.await.unwrap();
+    };
+    timeout(Duration::from_secs(10), all).await.expect("in time");
+    assert_eq!(publishing.status(), Status { moved: 1, ..Status::default() });
+}
+
+#[tokio::test]
+async fn the_next_node_gets_what_a_frozen_one_has_not_read_however_soon_that_is_closed() {
+    let (first, next) = (node(FREEZES).await, Node { id: NodeId::new("ingest-2").unwrap(), ..node(ACCEPTS).await });
+    let (nodes, known) = watch::channel(Arc::new(vec![first.clone()]));
+    let (publishing, mut camera, _served) = connect_among(known);
+    let all = async {
+        for method in ["ANNOUNCE", "SETUP", "RECORD"] {
+            ask(&mut camera, method).await;
+        }
+        // For as long as gossip takes to suspect it.
+        for _ in 0..20 {
+            camera.write_all(b"$\0\0\x01a").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(40)).await;
+        }
+        nodes.send_replace(Arc::new(vec![Node { is_open: false, ..first }, next]));
+        // Either node sends each of them back.
+        camera.read_exact(&mut [0; 2 * 20 * 5]).await.unwrap();
+    };
+    timeout(Duration::from_secs(10), all).await.expect("in time");
+    assert_eq!(publishing.status().rescued, 1);
+}

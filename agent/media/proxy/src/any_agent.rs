@@ -1,0 +1,92 @@
+//! One address for all agents, which change while a stream is open.
+
+use std::sync::Arc;
+
+use mtxfleet_rtsp::node::{self, Node};
+use mtxfleet_wire::NodeId;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use crate::nodes::Nodes;
+use crate::server::ACCEPT_AGAIN;
+
+/// Each connection is led to the next agent in turn.
+pub(super) async fn serve(listener: TcpListener, nodes: Arc<Nodes>) {
+    for turn in 0.. {
+        match listener.accept().await {
+            Ok((client, _)) => drop(tokio::spawn(lead(client, nodes.watch(), turn))),
+            Err(_) => tokio::time::sleep(ACCEPT_AGAIN).await,
+        }
+    }
+}
+
+/// A frozen machine takes connections and keeps them, and a stream waits for its recording no longer than two such questions take. So
+/// who does not answer is tried last, and its connections are ended.
+async fn lead(mut client: TcpStream, mut known: watch::Receiver<Arc<Vec<Node>>>, turn: usize) {
+    let mut nodes: Vec<Node> = known.borrow().iter().filter(|node| node.is_alive).cloned().collect();
+    let first = turn.checked_rem(nodes.len()).unwrap_or_default();
+    nodes.rotate_left(first);
+    nodes.sort_by_key(|node| !node.answers);
+    for node in nodes {
+        let Some((address, encryption)) = &node.agent else { continue };
+        let Ok(mut agent) = node::open(*address, encryption, None).await else { continue };
+        return tokio::select! {
+            _ = tokio::io::copy_bidirectional(&mut client, &mut agent) => {}
+            () = falls_silent(&node.id, &mut known) => {}
+        };
+    }
+}
+
+async fn falls_silent(id: &NodeId, known: &mut watch::Receiver<Arc<Vec<Node>>>) {
+    let answers = |nodes: &Arc<Vec<Node>>| nodes.iter().any(|node| node.id == *id && node.answers);
+    // The sender lives as long as the process.
+    _ = known.wait_for(answers).await;
+    _ = known.wait_for(|nodes| !answers(nodes)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::fleet::Fleet;
+
+    #[tokio::test]
+    async fn connections_to_an_agent_that_answers_no_more_end_and_new_ones_lead_to_another() {
+        let mut fleet = Fleet::example();
+        let ids: Vec<NodeId> = fleet.nodes.keys().cloned().collect();
+        for (number, node) in (0..).zip(fleet.nodes.values_mut()) {
+            let agent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            node.agent = format!("http://{}", agent.local_addr().unwrap());
+            tokio::spawn(async move {
+                let mut kept = Vec::new();
+                while let Ok((mut client, _)) = agent.accept().await {
+                    client.write_u8(number).await.unwrap();
+                    kept.push(client);
+                }
+            });
+        }
+        let (nodes, listener) = (Arc::new(Nodes::new("lb-1", false)), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let address = listener.local_addr().unwrap();
+        nodes.tell(&fleet, &HashMap::new(), |_| true);
+        tokio::spawn(serve(listener, Arc::clone(&nodes)));
+        let connect = async || {
+            let mut client = TcpStream::connect(address).await.unwrap();
+            (client.read_u8().await.unwrap(), client)
+        };
+        let all = async {
+            let ((first, mut to_first), (second, to_second)) = (connect().await, connect().await);
+            assert_eq!((first, second), (0, 1));
+            nodes.tell(&fleet, &HashMap::new(), |node| *node != ids[0]);
+            assert!(to_first.read_u8().await.is_err());
+            assert_eq!((connect().await.0, connect().await.0), (1, 1));
+            assert!(to_second.try_read(&mut [0]).is_err(), "it is open, and has nothing to read");
+            nodes.tell(&fleet, &HashMap::new(), |_| false);
+            assert_eq!(connect().await.0, 0, "where none answers, any is tried");
+        };
+        tokio::time::timeout(Duration::from_secs(10), all).await.expect("in time");
+    }
+}

@@ -1,0 +1,392 @@
+//! One connection of a viewer. His first requests go to a node as they are, and so do its answers: whoever is refused is refused as
+//! there. When a node has described the stream to him, he may watch it, and gets the one that all viewers share.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use mtxfleet_fanout::message::parse;
+use mtxfleet_fanout::{Joined, Shared, Viewer};
+use mtxfleet_rtsp::{Call, Counted, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE, basic, path};
+use mtxfleet_wire::StreamName;
+use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use crate::nodes::Nodes;
+use crate::upstream::{Access, Viewers, Watching};
+
+/// Who says nothing for so long before he watches is disconnected.
+const SILENT_FOR: Duration = Duration::from_secs(20);
+
+/// A node may wait for a camera's keyframe before it answers.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// How far behind a viewer may be who wants the newest pictures, unless he says it.
+const LATEST: Duration = Duration::from_secs(2);
+
+/// What a URL says behind its path, by which agents tell workers and members from viewers.
+const NO_VIEWERS: [&str; 4] = ["worker", "leg", "pull", "warm"];
+
+/// Since the start.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    /// Connections of viewers who got the shared stream.
+    pub shared: AtomicU64,
+    /// Connections passed to a node: workers, and what cannot be shared.
+    pub passed: AtomicU64,
+}
+
+#[derive(Debug)]
+pub(super) struct Gate {
+    pub nodes: Arc<Nodes>,
+    pub viewers: Arc<Viewers>,
+    pub shared: Shared,
+    pub totals: Totals,
+    pub successor: Successor,
+    pub logins: Logins,
+}
+
+/// The client, what he sent that nobody has read, and how he is connected.
+#[derive(Debug)]
+pub(super) struct Client {
+    pub socket: Socket,
+    pub read: BytesMut,
+    /// Own end and other end.
+    pub ends: (SocketAddr, SocketAddr),
+}
+
+/// A viewer whom a node has let in.
+#[derive(Debug, Serialize, Deserialize)]
+struct Admitted {
+    stream: StreamName,
+    access: Access,
+    own: SocketAddr,
+    latest: Option<Duration>,
+}
+
+impl Admitted {
+    /// `None` where it is no viewer, or others could not be served with his login.
+    fn by(request: &Request<Vec<u8>>, target: &Target, (own, client): (SocketAddr, SocketAddr)) -> Option<Self> {
+        let login = match request.header(&headers::AUTHORIZATION) {
+            Some(shown) => Some(basic(shown.as_str())?),
+            None => None,
+        };
+        let others = target.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
+        let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
+        let stream = StreamName::new(target.path.as_str()).ok().filter(|_| target.is_of_viewer())?;
+        Some(Self { stream, access, own, latest: target.latest() })
+    }
+}
+
+/// The node that is asked for him, and what of its answers he has not got.
+struct NodeLink {
+    link: Socket,
+    read: BytesMut,
+    _counted: Option<Counted>,
+}
+
+/// What a request is about.
+#[derive(Debug)]
+struct Target {
+    path: String,
+    query: String,
+}
+
+impl Target {
+    fn of(request: &Request<Vec<u8>>) -> Self {
+        let query = request.request_uri().and_then(|url| url.query()).unwrap_or_default();
+        Self { path: path(request).to_owned(), query: query.to_owned() }
+    }
+
+    fn of_first_line(read: &[u8]) -> Self {
+        let url = read.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+        Self { path: String::from_utf8_lossy(url).trim_matches('/').to_owned(), query: String::new() }
+    }
+
+    fn pairs(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        let pairs = self.query.split('&').filter(|pair| !pair.is_empty());
+        pairs.map(|pair| pair.split_once('=').map_or((pair, None), |(name, value)| (name, Some(value))))
+    }
+
+    /// By which a node is chosen: the stream, but for a worker that is to read apart from all others. Each of its legs has another URL.
+    fn key(&self) -> String {
+        if self.query.ends_with("&apart") { format!("{}?{}", self.path, self.query) } else { self.path.clone() }
+    }
+
+    fn is_of_viewer(&self) -> bool {
+        !self.pairs().any(|(name, _)| NO_VIEWERS.contains(&name))
+    }
+
+    fn latest(&self) -> Option<Duration> {
+        let (_, value) = self.pairs().find(|(name, _)| *name == "latest")?;
+        let seconds = value.and_then(|value| value.parse().ok());
+        Some(seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or(LATEST))
+    }
+}
+
+impl Gate {
+    /// Serves a viewer, or a worker, until he leaves.
+    pub(super) async fn serve(&self, mut client: Client) -> io::Result<()> {
+        let mut asked: Option<NodeLink> = None;
+        loop {
+            let Some((request, length)) = next_request(&mut client, asked.as_mut()).await? else { return Ok(()) };
+            let target = request.as_ref().map_or_else(|| Target::of_first_line(&client.read), Target::of);
+            let mut node = match asked.take() {
+                Some(node) => node,
+                None => match self.nodes.connect(&target.key(), client.ends.1).await {
+                    // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
+                    Ok((link, counted)) => {
+                        NodeLink { link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
+                    }
+                    Err(_) => return client.socket.write_all(UNAVAILABLE).await,
+                },
+            };
+            let Some(request) = request.filter(is_options_or_describe) else {
+                return self.pass_on(client, node).await;
+            };
+            node.link.write_all(&client.read[..length]).await?;
+            let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
+            status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
+            if request.method() == Method::Describe && status == Some(StatusCode::Ok) {
+                let joining = async { self.join(Admitted::by(&request, &target, client.ends)?).await };
+                let Some((joined, viewer, watching)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
+                else {
+                    client.read.advance(length);
+                    return self.pass_on(client, node).await;
+                };
+                drop(node);
+                self.totals.shared.fetch_add(1, Relaxed);
+                watching
+                    .expired
+                    .run_until_cancelled(self.shared.serve(joined, viewer, client.socket, client.read))
+                    .await;
+                return Ok(());
+            }
+            client.read.advance(length);
+            client.socket.write_all(&node.read.split_to(answer)).await?;
+            asked = Some(node);
+        }
+    }
+
+    /// The same for a viewer whom the process before this one has served.
+    pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
+        let (joined, viewer, watching) =
+            self.join(serde_json::from_value(admitted)?).await.ok_or(io::ErrorKind::NotFound)?;
+        watching.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
+    }
+
+    /// The shared stream; `None` where it cannot be had.
+    async fn join(&self, admitted: Admitted) -> Option<(Joined, Viewer, Watching)> {
+        let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
+        let Admitted { stream, access, own, latest } = admitted;
+        let viewer = Viewer { ends: (own, access.client), latest, errand };
+        let watching = self.viewers.add(&stream, access);
+        let joined = self.shared.join(&stream).await;
+        let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a stream cannot be shared")).ok()?;
+        Some((joined, viewer, watching))
+    }
+
+    async fn pass_on(&self, client: Client, node: NodeLink) -> io::Result<()> {
+        self.totals.passed.fetch_add(1, Relaxed);
+        let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
+        splice.run(&self.successor).await
+    }
+}
+
+/// Whether one can be let in, or be refused, by its answer.
+fn is_options_or_describe(request: &Request<Vec<u8>>) -> bool {
+    matches!(request.method(), Method::Options | Method::Describe)
+}
+
+/// The client's next request, and its length; without the request where this is RTSP that only a node may understand. `None` when he,
+/// or the node that is asked for him, has ended the connection.
+async fn next_request(
+    client: &mut Client,
+    mut asked: Option<&mut NodeLink>,
+) -> io::Result<Option<(Option<Request<Vec<u8>>>, usize)>> {
+    loop {
+        while matches!(client.read.first(), Some(b'\r' | b'\n')) {
+            client.read.advance(1);
+        }
+        match parse(&client.read) {
+            Ok(Some((Message::Request(request), length))) => return Ok(Some((Some(request), length))),
+            Ok(None) => {}
+            _ if client.read.windows(9).any(|part| part == b" RTSP/1.0") => return Ok(Some((None, 0))),
+            // In HTTP, or in a WebSocket.
+            _ if client.read.starts_with(b"GET /") || client.read.starts_with(b"POST /") => return Ok(Some((None, 0))),
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "that is no RTSP")),
+        }
+        let node_ends = async {
+            match &mut asked {
+                Some(node) => node.link.read_buf(&mut node.read).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            read = timeout(SILENT_FOR, client.socket.read_buf(&mut client.read)) => if read?? == 0 { return Ok(None) },
+            read = node_ends => if read? == 0 { return Ok(None) },
+        }
+    }
+}
+
+/// The status of the node's next answer, how many tracks it describes, and its length.
+async fn next_answer(node: &mut NodeLink) -> io::Result<(Option<StatusCode>, usize, usize)> {
+    loop {
+        match parse(&node.read) {
+            Ok(Some((Message::Response(answer), length))) => {
+                return Ok((Some(answer.status()), tracks(&answer), length));
+            }
+            Ok(None) => {}
+            // Whoever asked may make something of it.
+            _ => return Ok((None, 0, node.read.len())),
+        }
+        if node.link.read_buf(&mut node.read).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+fn tracks(answer: &Response<Vec<u8>>) -> usize {
+    answer.body().split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"m=")).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_fanout::SharedConfig;
+    use tokio::io::DuplexStream;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    const REFUSAL: &str = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"node\"\r\n\r\n";
+    const DESCRIPTION: &str = "RTSP/1.0 200 OK\r\nContent-Length: 22\r\n\r\nm=video 0 RTP/AVP 96\r\n";
+    const OTHER: &str = "RTSP/1.0 461 Unsupported Transport\r\n\r\n";
+
+    /// A node that wants a login before it describes anything.
+    async fn answers(mut client: TcpStream) {
+        let mut read = Vec::new();
+        while client.read_buf(&mut read).await.is_ok_and(|read| read > 0) {
+            while let Some(end) = read.windows(4).position(|part| part == b"\r\n\r\n") {
+                let request = String::from_utf8(read.drain(..end + 4).collect()).expect("text");
+                let answer = match (request.starts_with("DESCRIBE"), request.contains("Authorization: ")) {
+                    (true, false) => REFUSAL,
+                    (true, true) => DESCRIPTION,
+                    _ => OTHER,
+                };
+                client.write_all(answer.as_bytes()).await.expect("it reads");
+            }
+        }
+    }
+
+    /// A gate whose streams cannot be shared, and a client of it.
+    async fn connected() -> (Arc<Gate>, DuplexStream) {
+        let node = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let at = node.local_addr().expect("bound");
+        tokio::spawn(async move {
+            while let Ok((client, _)) = node.accept().await {
+                tokio::spawn(answers(client));
+            }
+        });
+        let nodes = Nodes::knowing(at);
+        let (upstream, successor) = (Box::new(|_: &StreamName| None), Successor::default());
+        let shared = Shared::new(SharedConfig {
+            upstream,
+            linger: Duration::ZERO,
+            max_streams: 1,
+            successor: successor.clone(),
+        });
+        let gate = Gate {
+            viewers: Viewers::new(Arc::clone(&nodes)),
+            nodes,
+            shared,
+            totals: Totals::default(),
+            successor,
+            logins: Logins::default(),
+        };
+        let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
+        let (serving, socket) = (Arc::clone(&gate), Socket::Right(Box::new(socket)));
+        tokio::spawn(async move { serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at) }).await });
+        (gate, client)
+    }
+
+    async fn ask(client: &mut DuplexStream, request: &str, answer: &str) {
+        client.write_all(format!("{request}\r\n\r\n").as_bytes()).await.expect("it reads");
+        let mut read = vec![0; answer.len()];
+        timeout(SILENT_FOR, client.read_exact(&mut read)).await.expect("an answer").expect("it is open");
+        assert_eq!(String::from_utf8_lossy(&read), answer);
+    }
+
+    #[tokio::test]
+    async fn a_node_refuses_and_serves_whoever_cannot_share() {
+        let (gate, mut client) = connected().await;
+        ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0", REFUSAL).await;
+        assert_eq!(gate.totals.passed.load(Relaxed), 0, "he may try again");
+        ask(&mut client, "DESCRIBE rtsp://lb/cam1 RTSP/1.0\r\nAuthorization: Basic YW5uOnM=", DESCRIPTION).await;
+        ask(&mut client, "SETUP rtsp://lb/cam1/trackID=0 RTSP/1.0", OTHER).await;
+        assert_eq!((gate.totals.passed.load(Relaxed), gate.totals.shared.load(Relaxed)), (1, 0));
+    }
+
+    #[tokio::test]
+    async fn a_worker_that_is_refused_again_and_again_is_told_until_it_is_let_in_and_passed_on() {
+        let (gate, mut client) = connected().await;
+        let describe = "DESCRIBE rtsp://lb/cam1?worker=anpr&leg=1 RTSP/1.0";
+        for _ in 0..4 {
+            ask(&mut client, describe, REFUSAL).await;
+        }
+        assert_eq!(gate.logins.refused()[0].why, "127.0.0.1 wants to watch it without a login");
+        ask(&mut client, &format!("{describe}\r\nAuthorization: Basic YW5uOnM="), DESCRIPTION).await;
+        assert_eq!((gate.totals.passed.load(Relaxed), gate.logins.refused()), (1, Vec::new()));
+    }
+
+    #[tokio::test]
+    async fn both_halves_of_rtsp_in_http_are_passed_on_and_neither_drives_the_other_to_another_node() {
+        for half in ["GET", "POST"] {
+            let (gate, mut client) = connected().await;
+            ask(&mut client, &format!("{half} /cam1 HTTP/1.0\r\nx-sessioncookie: 1"), OTHER).await;
+            assert_eq!(gate.nodes.load.of(&gate.nodes.in_order("cam1")[0].rtsp), 0);
+        }
+    }
+
+    fn target(url: &str) -> Target {
+        let request = format!("DESCRIBE {url} RTSP/1.0\r\nCSeq: 1\r\n\r\n");
+        match Message::<Vec<u8>>::parse(request.as_bytes()) {
+            Ok((Message::Request(request), _)) => Target::of(&request),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn workers_and_members_are_told_from_viewers_by_their_urls() {
+        for (url, is_of_viewer) in [
+            ("rtsp://lb/cam1", true),
+            ("rtsp://lb/cam1?token=worker", true),
+            ("rtsp://lb/cam1?worker=a&leg=b", false),
+            ("rtsp://lb/cam1?token=x&pull=dist-1", false),
+        ] {
+            assert_eq!(target(url).is_of_viewer(), is_of_viewer, "{url}");
+        }
+        assert_eq!(target("rtsp://lb:9554/site/cam1/?worker=a&leg=b").key(), "site/cam1");
+        assert_eq!(target("rtsp://lb:9554/cam1?worker=a&leg=b&apart").key(), "cam1?worker=a&leg=b&apart");
+    }
+
+    #[test]
+    fn a_viewer_may_rather_skip_frames_than_be_late() {
+        let latest = |query: &str| target(&format!("rtsp://lb/cam1?{query}")).latest();
+        assert_eq!(
+            [latest("a=b"), latest("latest"), latest("a&latest=0.5")],
+            [None, Some(LATEST), Some(Duration::from_millis(500))]
+        );
+    }
+
+    #[test]
+    fn only_a_basic_login_can_be_shown_again() {
+        let login = basic("basic YW5uOnM6Yw==").expect("it is one");
+        assert_eq!((login.0.as_str(), login.1.as_str()), ("ann", "s:c"));
+        assert_eq!(basic("Digest username=\"ann\""), None);
+    }
+}

@@ -1,0 +1,329 @@
+//! The process: listens, lets connections in, and ends when it was succeeded and the last one has left.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener as Listener};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mtxfleet_ai_client::{MetricsListener, StreamConfig};
+use mtxfleet_fanout::{Shared, SharedConfig, worker};
+use mtxfleet_ingest::{PublishSettings, Publishing, Status};
+use mtxfleet_rtsp::{Call, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE};
+use mtxfleet_wire::StreamName;
+use socket2::{Domain, Protocol, Type};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
+
+use crate::agents::Agents;
+use crate::any_agent;
+use crate::fleet::Fleet;
+use crate::gate::{Client, Gate, Totals};
+use crate::nodes::Nodes;
+use crate::process::{Bind, RtspSettings, Who};
+use crate::record;
+use crate::succession::{self, Calls};
+use crate::tls::Certificate;
+use crate::upstream::Viewers;
+
+/// As HAProxy's own at the start: nobody is sent away while no node is known yet.
+const HEAR_FIRST: Duration = Duration::from_secs(3);
+
+/// After an error of `accept` that comes back at once (no file descriptor is left).
+pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+
+const METRICS_AGAIN: Duration = Duration::from_secs(1);
+
+/// Connections that wait to be accepted.
+const BACKLOG: i32 = 1024;
+
+/// A stream stays open after its last viewer.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// A node that does not answer, as one whose machine hangs, is left for another one.
+const LEG_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Open files that are left for all but clients.
+const OTHER_FILES: u64 = 256;
+
+struct Server {
+    gate: Gate,
+    publishing: Arc<Publishing>,
+    certificate: Option<Certificate>,
+    places: Arc<Semaphore>,
+}
+
+/// Runs until another process has taken over and nobody is connected any more.
+///
+/// # Errors
+/// When it cannot listen, or has no certificate to show.
+pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
+    // Tried first: once the process before has given its sockets away, it takes nobody any more.
+    settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
+    let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy));
+    let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
+    let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
+    tokio::spawn(async move { following.follow(agents, known).await });
+    _ = tokio::time::timeout(HEAR_FIRST, nodes.are_known()).await;
+
+    let to_agents = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let agents_url = format!("http://{}", to_agents.local_addr()?);
+    tokio::spawn(any_agent::serve(to_agents, Arc::clone(&nodes)));
+
+    let successor = Successor::at(succession::path(dir));
+    let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
+    let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
+    let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
+    let calls = Calls::listen(dir)?;
+    for (bind, socket) in settings.binds.iter().zip(&sockets) {
+        let listener = TcpListener::from_std(socket.try_clone()?)?;
+        tracing::info!(address = %bind.address, who = ?bind.who, tls = bind.tls, "RTSP is served");
+        let accepting = accept(Arc::clone(&server), *bind, listener, connections.clone());
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(accepting));
+    }
+    if let Some(listen) = settings.metrics {
+        tokio::spawn(succeeded.clone().run_until_cancelled_owned(show_metrics(listen, Arc::clone(&server))));
+    }
+    let identity = settings.identity()?;
+    let serving = async {
+        let take_over = |errand, call| drop(connections.spawn(Arc::clone(&server).take_over(errand, call)));
+        calls.answer(&identity, sockets, take_over).await;
+        succeeded.cancel();
+        connections.close();
+        tracing::info!(connections = connections.len(), "this process takes no new connections");
+        connections.wait().await;
+    };
+    record::tell_during(serving, &settings, &agents_url, &server.gate, &server.publishing).await;
+    tracing::info!("the last connection has ended, or is another process's");
+    Ok(())
+}
+
+/// One socket for each address, those of the process before where it had them.
+fn listen(binds: &[Bind], inherited: Vec<Listener>) -> io::Result<Vec<Listener>> {
+    let mut inherited: Vec<_> = inherited.into_iter().map(|socket| (socket.local_addr().ok(), socket)).collect();
+    let socket = |bind: &Bind| {
+        if let Some(at) = inherited.iter().position(|(address, _)| *address == Some(bind.address)) {
+            return Ok(inherited.swap_remove(at).1);
+        }
+        listen_at(bind.address)
+    };
+    binds.iter().map(socket).collect()
+}
+
+fn listen_at(address: SocketAddr) -> io::Result<Listener> {
+    let socket = bound(address)?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+fn bound(address: SocketAddr) -> io::Result<socket2::Socket> {
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{address}: {error}"));
+    let socket =
+        socket2::Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)).map_err(named)?;
+    socket.set_reuse_address(true)?;
+    // HAProxy may have had the port until now, and closes it when it is reloaded.
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into()).map_err(named)?;
+    Ok(socket)
+}
+
+async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connections: TaskTracker) {
+    loop {
+        let (mut socket, peer) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::warn!(%error, "a connection could not be accepted; if files ran out, raise `ulimit -n`");
+                tokio::time::sleep(ACCEPT_AGAIN).await;
+                continue;
+            }
+        };
+        let Ok(place) = Arc::clone(&server.places).try_acquire_owned() else {
+            tracing::warn!(%peer, "refused: as many clients as are allowed are connected");
+            if bind.who == Who::Cameras {
+                server.publishing.count_refused();
+            }
+            // It has room in the socket's empty buffer.
+            _ = socket.write_all(UNAVAILABLE).await;
+            continue;
+        };
+        let server = Arc::clone(&server);
+        connections.spawn(async move {
+            if let Err(error) = server.serve(bind, socket, peer).await {
+                tracing::debug!(%peer, %error, "a connection has ended");
+            }
+            drop(place);
+        });
+    }
+}
+
+impl Server {
+    fn new(settings: &RtspSettings, nodes: Arc<Nodes>, agents_url: &str, successor: Successor) -> io::Result<Self> {
+        let certificate = settings.certificate.as_deref().map(Certificate::new).transpose()?;
+        let max = settings.max_connections.map_or_else(as_many_as_fit, |max| max as usize);
+        let viewers = Viewers::new(Arc::clone(&nodes));
+        let shared = Shared::new(SharedConfig {
+            upstream: upstream(settings, &nodes, &viewers, agents_url.to_owned()),
+            linger: LINGER,
+            max_streams: max,
+            successor: successor.clone(),
+        });
+        let logins = Logins::default();
+        let publishing = Publishing::new(PublishSettings {
+            nodes: nodes.watch(),
+            send_proxy: nodes.send_proxy,
+            successor: successor.clone(),
+            logins: logins.clone(),
+        });
+        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins };
+        Ok(Self { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) })
+    }
+
+    async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
+        Shared::prepare(&socket);
+        let ends = (socket.local_addr()?, peer);
+        let socket = match self.certificate.as_ref().filter(|_| bind.tls) {
+            Some(certificate) => certificate.accept(socket).await?,
+            None => Socket::Left(socket),
+        };
+        match bind.who {
+            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends }).await,
+            Who::Cameras => self.publishing.serve(socket, peer).await,
+        }
+    }
+
+    /// Serves a connection of the process before this one.
+    async fn take_over(self: Arc<Self>, errand: Errand, call: Call) {
+        let Ok(_place) = self.places.try_acquire() else { return };
+        let served = match errand {
+            Errand::Viewer(admitted) => self.gate.take_over(admitted, call).await,
+            Errand::Camera => self.publishing.take_over(call).await,
+            Errand::Splice => self.pass_on(call).await,
+            Errand::Look | Errand::Retire | Errand::Succeed => return,
+        };
+        if let Err(error) = served {
+            tracing::debug!(%error, "a connection of the process before was not taken, or has ended");
+        }
+    }
+
+    async fn pass_on(&self, call: Call) -> io::Result<()> {
+        let splice = Splice::take(call).await?;
+        let _counted = match &splice.node {
+            Socket::Left(node) => node.peer_addr().ok().map(|node| self.gate.nodes.load.add(node)),
+            Socket::Right(_) => None,
+        };
+        splice.run(&self.gate.successor).await
+    }
+}
+
+/// How a stream is read from the fleet: as a worker that every drain waits for.
+fn upstream(
+    settings: &RtspSettings,
+    nodes: &Arc<Nodes>,
+    viewers: &Arc<Viewers>,
+    url: String,
+) -> Box<mtxfleet_fanout::Upstream> {
+    // While one takes over from another, both read.
+    let prefix = format!("{}-{}", settings.name, std::process::id());
+    let (token, nodes, viewers) = (settings.worker_token_file.clone(), Arc::clone(nodes), Arc::clone(viewers));
+    Box::new(move |stream: &StreamName| {
+        Some(StreamConfig {
+            agents: vec![url.clone()],
+            worker_token_file: token.clone(),
+            rtp_packets: true,
+            leg_timeout: LEG_TIMEOUT,
+            entrance: Some(viewers.entrance(stream)),
+            ..StreamConfig::new(stream.as_str(), worker(&prefix, stream), "rtsp://fleet.invalid", nodes.cluster())
+        })
+    })
+}
+
+/// Two files for each client, as HAProxy counts.
+fn as_many_as_fit() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(1 << 20);
+    (limit.saturating_sub(OTHER_FILES) / 2).clamp(16, 500_000) as usize
+}
+
+/// Does not end. The process before this one lets go of the port in a moment.
+async fn show_metrics(listen: SocketAddr, server: Arc<Server>) {
+    loop {
+        let server = Arc::clone(&server);
+        match MetricsListener::start(listen, move || page(&server)).await {
+            Ok(_listens) => return std::future::pending().await,
+            Err(error) => tracing::info!(%listen, %error, "the figures cannot be shown yet"),
+        }
+        tokio::time::sleep(METRICS_AGAIN).await;
+    }
+}
+
+fn page(server: &Server) -> String {
+    let Gate { totals, shared, .. } = &server.gate;
+    let viewers = figures(totals.shared.load(Relaxed), totals.passed.load(Relaxed), &server.publishing.status());
+    viewers + &shared.metrics()
+}
+
+/// Of this process alone, in Prometheus's text format.
+pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
+    let figure = |name: &str, kind: &str, help: &str, value: u64| {
+        let name = format!("mtxfleet_balancer_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    };
+    let counter = |name: &str, help: &str, value: u64| figure(name, "counter", help, value);
+    let Status { cameras, moved, rescued, passed_on, refused, lost_bytes } = cameras;
+    [
+        counter("shared_total", "Connections of viewers who got the stream that all share.", shared),
+        counter(
+            "passed_total",
+            "Connections passed to a node: of workers, and of viewers whose stream cannot be shared.",
+            passed,
+        ),
+        figure("cameras", "gauge", "Cameras that publish, and are held.", cameras.len() as u64),
+        counter("cameras_moved_total", "Times that a held camera changed nodes.", *moved),
+        counter("cameras_rescued_total", "Times among them in which its node had failed.", *rescued),
+        counter("cameras_passed_total", "Cameras that could not be held, and were passed to one node.", *passed_on),
+        counter("cameras_refused_total", "Cameras refused, there being too many.", *refused),
+        counter("cameras_lost_bytes_total", "Bytes of held cameras that no node got in time.", *lost_bytes),
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_camera_beyond_the_most_connections_is_refused_and_counted() -> io::Result<()> {
+        let settings = RtspSettings { max_connections: Some(1), ..RtspSettings::default() };
+        let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let bind = Bind { address: listener.local_addr()?, who: Who::Cameras, tls: false };
+        tokio::spawn(accept(Arc::clone(&server), bind, listener, TaskTracker::new()));
+        let (_first, mut second) = (TcpStream::connect(bind.address).await?, TcpStream::connect(bind.address).await?);
+        let mut answer = String::new();
+        tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
+        assert!(answer.starts_with("RTSP/1.0 503 "), "{answer}");
+        assert!(page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_process_that_cannot_listen_leaves_the_one_before_it_at_work() -> io::Result<()> {
+        _ = rustls::crypto::ring::default_provider().install_default();
+        let (dir, taken) = (tempfile::tempdir()?, Listener::bind("127.0.0.1:0")?);
+        let old = listen_at(([127, 0, 0, 1], 0).into())?;
+        let binds =
+            [old.local_addr()?, taken.local_addr()?].map(|address| Bind { address, who: Who::Viewers, tls: false });
+        tokio::spawn(Calls::listen(dir.path())?.answer("old", vec![old], |_, _| {}));
+        let settings = RtspSettings { binds: binds.to_vec(), ..RtspSettings::default() };
+        let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path())).await?.unwrap_err();
+        assert!(failed.to_string().starts_with(&format!("{}: ", binds[1].address)), "{failed}");
+        assert_eq!(succession::look(dir.path()).await?.as_deref(), Some("old"));
+        Ok(())
+    }
+}

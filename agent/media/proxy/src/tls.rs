@@ -1,0 +1,57 @@
+//! Clients' TLS, which ends here. The certificate is read again when its file changes.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use mtxfleet_rtsp::Socket;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+pub(super) struct Certificate {
+    file: String,
+    read: Mutex<(Option<SystemTime>, TlsAcceptor)>,
+}
+
+impl Certificate {
+    pub(super) fn new(file: &str) -> io::Result<Self> {
+        Ok(Self { file: file.to_owned(), read: Mutex::new((changed(file), acceptor(file)?)) })
+    }
+
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Socket> {
+        Ok(Socket::Right(Box::new(timeout(HANDSHAKE, self.acceptor().accept(socket)).await??)))
+    }
+
+    fn acceptor(&self) -> TlsAcceptor {
+        let (read, acceptor) = &mut *self.read.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = changed(&self.file);
+        // Whoever renews it may be in the middle of that: then the old one is shown.
+        if now != *read
+            && let Ok(new) = self::acceptor(&self.file)
+        {
+            (*read, *acceptor) = (now, new);
+        }
+        acceptor.clone()
+    }
+}
+
+fn changed(file: &str) -> Option<SystemTime> {
+    std::fs::metadata(file).and_then(|file| file.modified()).ok()
+}
+
+fn acceptor(file: &str) -> io::Result<TlsAcceptor> {
+    let named = |why: &dyn std::fmt::Display| io::Error::other(format!("the certificate in {file}: {why}"));
+    let file = Path::new(file);
+    let chain = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let key = PrivateKeyDer::from_pem_file(file).map_err(|error| named(&error))?;
+    let config = ServerConfig::builder().with_no_client_auth();
+    let config = config.with_single_cert(chain.map_err(|error| named(&error))?, key).map_err(|error| named(&error))?;
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}

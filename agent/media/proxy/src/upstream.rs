@@ -1,0 +1,231 @@
+//! As whom the one stream for all viewers is read: as one of them. Each was let in by a node just before he came here. Where one's login
+//! is refused, another's is shown; where that goes on, those who were refused are disconnected, and log in anew.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_tunnel};
+use mtxfleet_rtsp::node::{self, Encryption};
+use mtxfleet_wire::StreamName;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::nodes::Nodes;
+
+/// A leg that is asked for again so soon had no luck at the node where the last one went.
+const SOON: Duration = Duration::from_secs(15);
+
+/// A login server may be away for a while; then whoever is there stays.
+const REFUSED_FOR: Duration = Duration::from_secs(60);
+
+/// What a viewer showed when he was let in.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Access {
+    /// User and password.
+    pub login: Option<(String, String)>,
+    pub query: String,
+    pub client: SocketAddr,
+}
+
+impl Access {
+    fn credentials(&self) -> Option<Credentials> {
+        self.login.clone().map(|(user, password)| Credentials { user, password })
+    }
+
+    fn pass(&self, rtsp: String) -> Pass {
+        Pass { rtsp, is_tunnel: false, login: self.credentials(), query: self.query.clone() }
+    }
+}
+
+/// Logins reach no log.
+impl std::fmt::Debug for Access {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Access").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug)]
+struct Viewer {
+    id: u64,
+    access: Access,
+    was_refused: bool,
+    expired: CancellationToken,
+}
+
+#[derive(Debug, Default)]
+struct Stream {
+    /// The one whose turn it is last.
+    viewers: Vec<Viewer>,
+    /// Where the last leg was sent.
+    last: Option<(SocketAddr, Instant)>,
+    /// Since when one login after the other is refused, and when the last one was.
+    refused: Option<(Instant, Instant)>,
+}
+
+/// Who watches what.
+#[derive(Debug)]
+pub(super) struct Viewers {
+    nodes: Arc<Nodes>,
+    streams: Mutex<HashMap<StreamName, Stream>>,
+}
+
+/// One who watches, until this is dropped.
+#[derive(Debug)]
+pub(super) struct Watching {
+    viewers: Arc<Viewers>,
+    stream: StreamName,
+    id: u64,
+    /// Cancelled when he is to log in anew.
+    pub expired: CancellationToken,
+}
+
+impl Viewers {
+    pub(super) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
+        Arc::new(Self { nodes, streams: Mutex::default() })
+    }
+
+    pub(super) fn add(self: &Arc<Self>, stream: &StreamName, access: Access) -> Watching {
+        let (expired, mut streams) = (CancellationToken::new(), self.lock());
+        let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
+        let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
+        viewers.push(Viewer { id, access, was_refused: false, expired: expired.clone() });
+        Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired }
+    }
+
+    /// For the upstream of a stream.
+    pub(super) fn entrance(self: &Arc<Self>, stream: &StreamName) -> Arc<dyn Entrance> {
+        Arc::new(Upstream { viewers: Arc::clone(self), stream: stream.clone() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<StreamName, Stream>> {
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Watching {
+    fn drop(&mut self) {
+        let mut streams = self.viewers.lock();
+        let Some(stream) = streams.get_mut(&self.stream) else { return };
+        stream.viewers.retain(|viewer| viewer.id != self.id);
+        if stream.viewers.is_empty() {
+            streams.remove(&self.stream);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Upstream {
+    viewers: Arc<Viewers>,
+    stream: StreamName,
+}
+
+impl Upstream {
+    async fn enter(&self, named: Option<&str>, apart: bool) -> io::Result<Pass> {
+        let nodes = &self.viewers.nodes;
+        let (node, access) = {
+            let mut streams = self.viewers.lock();
+            let watched =
+                streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
+            let (access, stream) = watched.ok_or_else(|| io::Error::other("nobody watches it any more"))?;
+            let node = match named {
+                Some(node) => {
+                    stream.last = node.parse().ok().map(|node| (node, Instant::now()));
+                    node.to_owned()
+                }
+                None => self.choose(stream, apart)?.to_string(),
+            };
+            (node, access)
+        };
+        // An order has the name that a node says of itself.
+        let address = match node.parse() {
+            Ok(address) => Some(address),
+            Err(_) => tokio::net::lookup_host(&node).await?.next(),
+        };
+        let (encryption, told) = (nodes.encryption_of(address)?, nodes.told(access.client));
+        let Some(address) = address.filter(|_| encryption != Encryption::Plain || told.is_some()) else {
+            return Ok(access.pass(node));
+        };
+        let server = node::open(address, &encryption, told).await;
+        let tunnel = open_tunnel(server.inspect_err(|_| nodes.failed(address))?).await?;
+        Ok(Pass { is_tunnel: true, ..access.pass(tunnel.to_string()) })
+    }
+
+    fn choose(&self, stream: &mut Stream, apart: bool) -> io::Result<SocketAddr> {
+        let vain = stream.last.filter(|(_, at)| apart || at.elapsed() < SOON).map(|(node, _)| node);
+        let order = self.viewers.nodes.in_order(self.stream.as_str());
+        let best = order.iter().find(|node| node.is_open && Some(node.rtsp) != vain).or_else(|| order.first());
+        let node = best.ok_or_else(|| io::Error::other("no distribution node is known"))?.rtsp;
+        stream.last = Some((node, Instant::now()));
+        Ok(node)
+    }
+}
+
+impl Entrance for Upstream {
+    fn pass<'a>(&'a self, node: Option<&'a str>, apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
+        self.enter(node, apart).boxed()
+    }
+
+    fn viewer(&self) -> Option<(Pass, IpAddr)> {
+        let access = self.viewers.lock().get(&self.stream)?.viewers.last()?.access.clone();
+        Some((access.pass(String::new()), access.client.ip()))
+    }
+
+    fn refused(&self, pass: &Pass) {
+        let mut streams = self.viewers.lock();
+        let Some(stream) = streams.get_mut(&self.stream) else { return };
+        let is_his = |viewer: &Viewer| viewer.access.credentials() == pass.login && viewer.access.query == pass.query;
+        stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= is_his(viewer));
+        // Their turn comes last.
+        stream.viewers.sort_by_key(|viewer| !is_his(viewer));
+        let since =
+            stream.refused.filter(|(_, last)| last.elapsed() < SOON).map_or_else(Instant::now, |(since, _)| since);
+        stream.refused = Some((since, Instant::now()));
+        if since.elapsed() >= REFUSED_FOR {
+            tracing::warn!(stream = %self.stream, "one viewer's login after the other is refused: these are to log in anew");
+            stream.viewers.iter().filter(|viewer| viewer.was_refused).for_each(|viewer| viewer.expired.cancel());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_login_gives_way_to_anothers_and_only_when_all_are_refused_for_long_they_log_in_anew() {
+        let at: SocketAddr = ([127, 0, 0, 1], 1).into();
+        let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
+        let login = |user: &str| Some((user.to_owned(), "secret".to_owned()));
+        let add = |user| viewers.add(&stream, Access { login: login(user), query: String::new(), client: at });
+        let watching = ["ann", "bob"].map(add);
+        let entrance = viewers.entrance(&stream);
+        for (number, user) in ["bob", "ann"].into_iter().cycle().take(13).enumerate() {
+            assert!(!watching.iter().any(|viewer| viewer.expired.is_cancelled()), "{number}");
+            let pass = entrance.pass(None, false).await.expect("a node is known");
+            assert_eq!((pass.login.as_ref().map(|login| &*login.user), &*pass.rtsp), (Some(user), "127.0.0.1:1"));
+            entrance.refused(&pass);
+            tokio::time::advance(Duration::from_secs(5)).await;
+        }
+        assert!(watching.iter().all(|viewer| viewer.expired.is_cancelled()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_was_not_refused_stays_however_many_tokens_of_others_have_expired() {
+        let at: SocketAddr = ([127, 0, 0, 1], 1).into();
+        let (viewers, stream) = (Viewers::new(Nodes::knowing(at)), StreamName::new("cam1").expect("a name"));
+        let add = |token| viewers.add(&stream, Access { login: None, query: format!("token={token}"), client: at });
+        let (good, expired) = (add(0), Vec::from_iter((1..=25).map(add)));
+        let entrance = viewers.entrance(&stream);
+        for _ in &expired {
+            entrance.refused(&entrance.pass(None, false).await.expect("a node is known"));
+            tokio::time::advance(Duration::from_secs(3)).await;
+        }
+        assert!(expired.iter().all(|viewer| viewer.expired.is_cancelled()) && !good.expired.is_cancelled());
+    }
+}

@@ -1,0 +1,70 @@
+//! What web pages ask through the balancer, which knows this port of every agent.
+//!
+//! | | |
+//! |---|---|
+//! | `/mtxfleet/leaving` | `true` when this node's viewers are better served elsewhere |
+//! | `/mtxfleet/player.js` | the script that asks it |
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io::Cursor;
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_TYPE};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use mtxfleet_node::effect::BalancerWord;
+use mtxfleet_node::verdict::names::Page;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+/// Who said where its pages are: at its own address, where it listens on all.
+pub type Shown = (IpAddr, Page);
+
+const PLAYER: &str = include_str!("../../../../players/mtxfleet.js");
+
+/// Whether these are the first bytes of such a question, and of no agent-check.
+pub(super) fn is_question(sent: &[u8]) -> bool {
+    sent.starts_with(b"GET /")
+}
+
+/// What a balancer's own check says of its pages.
+pub(super) fn page(sent: &[u8], from: IpAddr) -> Option<Shown> {
+    let line = std::str::from_utf8(sent).ok()?.lines().next()?;
+    let (_, page) = line.split(' ').nth(1)?.split_once("?page=")?;
+    let (scheme, at) = page.split_once("://")?;
+    let is_tls = match scheme {
+        "https" => true,
+        "http" => false,
+        _ => return None,
+    };
+    Some((from, Page { is_tls, at: at.parse().ok()? }))
+}
+
+/// Answers one request, of which `sent` was read already.
+///
+/// # Errors
+/// When the connection breaks, or carries no HTTP.
+pub(super) async fn answer(sent: Vec<u8>, stream: TcpStream, word: Option<BalancerWord>) -> hyper::Result<()> {
+    let (read, write) = stream.into_split();
+    let io = TokioIo::new(tokio::io::join(Cursor::new(sent).chain(read), write));
+    let service = service_fn(|asked: Request<Incoming>| ready(Ok::<_, Infallible>(respond(asked.uri().path(), word))));
+    http1::Builder::new().keep_alive(false).serve_connection(io, service).await
+}
+
+fn respond(path: &str, word: Option<BalancerWord>) -> Response<Full<Bytes>> {
+    let is_leaving = matches!(word, Some(BalancerWord::Drain | BalancerWord::Down));
+    let (status, kind, text) = match path {
+        "/mtxfleet/leaving" => (StatusCode::OK, "application/json", if is_leaving { "true" } else { "false" }),
+        "/mtxfleet/player.js" => (StatusCode::OK, "text/javascript; charset=utf-8", PLAYER),
+        _ => (StatusCode::NOT_FOUND, "text/plain", "there are /mtxfleet/leaving and /mtxfleet/player.js"),
+    };
+    let answer = Response::builder().status(status).header(CONTENT_TYPE, kind).header(CACHE_CONTROL, "max-age=1");
+    let answer = answer.header(ACCESS_CONTROL_ALLOW_ORIGIN, "*").body(Full::from(text));
+    answer.expect("fixed headers are good")
+}

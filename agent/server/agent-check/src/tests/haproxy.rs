@@ -1,0 +1,355 @@
+//! The responder by raw TCP, and polled by the real HAProxy.
+
+use std::collections::{HashMap, HashSet};
+
+use mediamtx_config::{DistributionFrontends, Frontend, Server};
+use mtxfleet_state_dir::state_dir::{StateDir, Writer};
+use mtxfleet_test_support::real_server::{Process, SOON, find, free_address, wait_for};
+use tokio::net::UnixStream;
+
+use super::*;
+
+const DRAIN: BalancerWord = BalancerWord::Drain;
+
+fn settings() -> AgentCheckSettings {
+    AgentCheckSettings { listen: "127.0.0.1:0".parse().unwrap(), ready_heard: BTreeSet::new() }
+}
+
+async fn start(word: BalancerWord) -> (AgentCheck, mpsc::Receiver<Poll>) {
+    start_with(settings(), word).await
+}
+
+async fn start_with(settings: AgentCheckSettings, word: BalancerWord) -> (AgentCheck, mpsc::Receiver<Poll>) {
+    let (sender, polls) = mpsc::channel(128);
+    let check = AgentCheck::start(settings, sender).await.unwrap();
+    check.set_word(word);
+    (check, polls)
+}
+
+async fn next(polls: &mut mpsc::Receiver<Poll>) -> Poll {
+    tokio::time::timeout(SOON, polls.recv()).await.expect("a poll in time").expect("the responder lives")
+}
+
+/// What is answered to a poller that sends this.
+async fn poll(check: &AgentCheck, sent: &[u8]) -> String {
+    let mut stream = TcpStream::connect(check.local_addr()).await.unwrap();
+    let _ = stream.write_all(sent).await;
+    let mut answer = Vec::new();
+    // A close with unread bytes on the other side is a reset here, after the answer.
+    while matches!(stream.read_buf(&mut answer).await, Ok(1..)) {}
+    String::from_utf8(answer).unwrap()
+}
+
+#[tokio::test]
+async fn a_balancer_of_a_zone_that_sees_to_itself_hears_of_a_small_share_and_any_other_of_all() {
+    let (check, _polls) = start(BalancerWord::Up { weight: 100 }).await;
+    let hears =
+        async |who: &str| poll(&check, format!("{who}/distribution_rtsp/dist-1\nweight 100\n").as_bytes()).await;
+    assert_eq!(hears("lb-1.zone-b").await, "ready up 100%\n");
+    check.set_served(["zone-b".to_owned()].into());
+    assert_eq!(hears("lb-1.zone-b").await, "ready up 1%\n");
+    for other in ["lb-1", "lb-1.zone-a", "zone-b", "lb-zone-b"] {
+        assert_eq!(hears(other).await, "ready up 100%\n", "{other}");
+    }
+    check.set_word(DRAIN);
+    assert_eq!(hears("lb-1.zone-b").await, "drain\n");
+}
+
+#[tokio::test]
+async fn each_word_is_said_as_haproxy_knows_it() {
+    let (check, _polls) = start(DRAIN).await;
+    let up = BalancerWord::Up { weight: 70 };
+    // Each is told `ready` for a while after it was told `drain`, or when it is new.
+    for (word, expected) in [
+        (up, "ready up 70%\n"),
+        (up, "up 70%\n"),
+        (BalancerWord::Down, "down\n"),
+        (up, "up 70%\n"),
+        (BalancerWord::Drain, "drain\n"),
+        (up, "ready up 70%\n"),
+    ] {
+        check.set_word(word);
+        if expected.starts_with("up") {
+            for _ in 0..24 {
+                poll(&check, b"lb1\n").await;
+            }
+        }
+        assert_eq!(poll(&check, b"lb1\nweight 100\n").await, expected);
+        assert_eq!(poll(&check, b"lb1 weight 100").await, expected, "added while HAProxy ran");
+        assert_eq!(poll(&check, b"lb1\n").await, expected.replace("70%", "100%"), "of a weight of 1");
+    }
+}
+
+#[tokio::test]
+async fn a_poll_is_reported_with_who_asked_and_what_it_was_told() {
+    let (check, mut polls) = start(DRAIN).await;
+    for (sent, who) in [
+        (&b"lb1/rtsp\n"[..], "lb1/rtsp"),
+        (b"  lb1 rtsp \r\nmore\n", "lb1 rtsp"),
+        (b"without an end", "without an end"),
+        (b"lb1/rtsp weight 100", "lb1/rtsp"),
+        (b"", "127.0.0.1"),
+        (b" \n", "127.0.0.1"),
+        (b"\x00\xff\x1b[31m", "\u{fffd}\u{fffd}\u{fffd}[31m"),
+    ] {
+        assert_eq!(poll(&check, sent).await, "drain\n");
+        let from = [127, 0, 0, 1].into();
+        assert_eq!(next(&mut polls).await, Poll { who: who.to_owned(), said: DRAIN, from });
+    }
+    assert_eq!(poll(&check, &[b'x'; 10_000]).await, "drain\n");
+    assert_eq!(next(&mut polls).await.who, "x".repeat(MAX_LINE));
+    assert_eq!(check.counters(), AgentCheckCounters { answered: 8, ..Default::default() });
+}
+
+#[tokio::test]
+async fn players_are_told_whether_the_node_leaves_and_are_no_balancer() {
+    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+    // As long as HAProxy's, which comes in more than one piece.
+    let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: live\r\nCookie: {}\r\n\r\n", "x".repeat(MAX_LINE));
+    for (word, leaves) in [
+        (BalancerWord::Up { weight: 100 }, "false"),
+        (BalancerWord::Drain, "true"),
+        (BalancerWord::Down, "true"),
+        (BalancerWord::Ready { weight: 100 }, "false"),
+    ] {
+        check.set_word(word);
+        let answer = poll(&check, ask("/mtxfleet/leaving?mtxfleet=dist-1").as_bytes()).await;
+        assert!(
+            answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with(&format!("\r\n\r\n{leaves}")),
+            "{answer}"
+        );
+    }
+    for (page, shown) in
+        [("https://0.0.0.0:9888", Some(9888)), ("javascript://0.0.0.0:1", Some(9888)), ("http://[::]:1", Some(1))]
+    {
+        poll(&check, ask(&format!("/mtxfleet/leaving?page={page}")).as_bytes()).await;
+        assert_eq!(check.shown().borrow().map(|(_, page)| page.at.port()), shown, "{page}");
+    }
+    assert!(poll(&check, ask("/mtxfleet/player.js").as_bytes()).await.contains("window.mtxfleet"));
+    assert!(poll(&check, ask("/v1/drain").as_bytes()).await.starts_with("HTTP/1.1 404 "));
+    assert_eq!(polls.try_recv().ok(), None, "a drain would wait for them");
+}
+
+#[tokio::test]
+async fn a_poll_before_there_is_a_word_waits_for_it() {
+    let (sender, mut polls) = mpsc::channel(1);
+    let check = AgentCheck::start(settings(), sender).await.unwrap();
+    let say = async {
+        tokio::time::sleep(LINE * 2).await;
+        check.set_word(DRAIN);
+    };
+    assert_eq!(tokio::join!(poll(&check, b"lb1\n"), say).0, "drain\n");
+    assert_eq!(next(&mut polls).await.said, DRAIN);
+}
+
+#[tokio::test]
+async fn a_poll_under_way_when_the_word_changes_gets_the_new_one() {
+    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+    let mut stream = TcpStream::connect(check.local_addr()).await.unwrap();
+    stream.write_all(b"lb1").await.unwrap();
+    check.set_word(DRAIN);
+    stream.write_all(b"\n").await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert_eq!((answer.as_str(), next(&mut polls).await.said), ("drain\n", DRAIN));
+}
+
+#[tokio::test]
+async fn pollers_that_never_read_or_leave_at_once_do_not_stop_it() {
+    let (check, mut polls) = start(DRAIN).await;
+    for _ in 0..20 {
+        drop(TcpStream::connect(check.local_addr()).await.unwrap());
+    }
+    let _silent: Vec<_> = futures::future::join_all((0..20).map(|_| TcpStream::connect(check.local_addr()))).await;
+    assert_eq!(poll(&check, b"lb1\n").await, "drain\n");
+    while next(&mut polls).await.who != "lb1" {}
+}
+
+#[tokio::test]
+async fn connections_are_bounded_and_there_is_room_again() {
+    let (check, _polls) = start(DRAIN).await;
+    let many = futures::future::join_all((0..300).map(|_| TcpStream::connect(check.local_addr()))).await;
+    wait_for("refusals", async || check.counters().refused > 0).await;
+    drop(many);
+    wait_for("an answer", async || poll(&check, b"lb1\n").await == "drain\n").await;
+}
+
+#[tokio::test]
+async fn a_report_that_nobody_takes_is_counted_and_the_poller_answered_all_the_same() {
+    let (sender, _polls) = mpsc::channel(1);
+    let check = AgentCheck::start(settings(), sender).await.unwrap();
+    check.set_word(DRAIN);
+    for _ in 0..3 {
+        assert_eq!(poll(&check, b"lb1\n").await, "drain\n");
+    }
+    wait_for("the counts", async || check.counters().answered == 3).await;
+    assert_eq!(check.counters().unreported, 2);
+    let taken = AgentCheckSettings { listen: check.local_addr(), ..settings() };
+    let error = AgentCheck::start(taken, mpsc::channel(1).0).await.unwrap_err().to_string();
+    assert!(
+        error.contains(&check.local_addr().to_string()) && error.contains("balancer.haproxy.agent_check"),
+        "{error}"
+    );
+}
+
+/// HAProxy with its file as rendered, and two backends as they were before those said that they have weights: one names itself
+/// to the agent, one does not.
+struct Haproxy {
+    dir: tempfile::TempDir,
+    _process: Process,
+}
+
+/// Backends whose servers have a weight of 100, and those with HAProxy's own 1.
+const RENDERED: [&str; 2] = ["ingestion", "distribution_rtsp"];
+const EARLIER: [&str; 2] = ["earlier", "plain"];
+
+/// Of a server, from a row of `show stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct State {
+    status: String,
+    weight: String,
+}
+
+impl Haproxy {
+    async fn start(check: &AgentCheck) -> Option<Self> {
+        let program = find("haproxy", "agent-checks by the real HAProxy")?;
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("stats");
+        let (server, agent) = (healthy_server().await, check.local_addr());
+        let frontend = || Frontend { bind: free_address(), servers: vec![Server::new("d1", server, agent)] };
+        let rendered = mediamtx_config::Haproxy {
+            stats_socket: Some(socket.display().to_string()),
+            agent_interval: Duration::from_millis(300),
+            ingestion: Some(frontend()),
+            distribution: Some(DistributionFrontends::rtsp_only(frontend())),
+            ..mediamtx_config::Haproxy::new("lb1")
+        };
+        let options =
+            format!("check agent-check agent-addr {} agent-port {} agent-inter 300ms", agent.ip(), agent.port());
+        let config = format!(
+            "{}\nbackend earlier\n  mode tcp\n  server d1 {server} {options} agent-send \"lb1/earlier\\n\"\n\
+             backend plain\n  mode tcp\n  server d1 {server} {options}\n",
+            rendered.render().unwrap()
+        );
+        let file = dir.path().join("haproxy.cfg");
+        std::fs::write(&file, config).unwrap();
+        let process = Process::start(program.to_str().unwrap(), &["-db", "-f", file.to_str().unwrap()]);
+        wait_for("HAProxy's socket", async || UnixStream::connect(&socket).await.is_ok()).await;
+        Some(Self { dir, _process: process })
+    }
+
+    async fn command(&self, command: &str) -> String {
+        let mut stream = UnixStream::connect(self.dir.path().join("stats")).await.unwrap();
+        stream.write_all(format!("{command}\n").as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        answer
+    }
+
+    /// Of the backend's only server in `show stat`.
+    async fn column(&self, backend: &str, name: &str) -> String {
+        let stat = self.command("show stat").await;
+        let header = stat.lines().next().unwrap().trim_start_matches("# ");
+        let index = header.split(',').position(|column| column == name).unwrap();
+        let row = stat.lines().find(|line| line.starts_with(&format!("{backend},d1,"))).unwrap();
+        row.split(',').nth(index).unwrap().to_owned()
+    }
+
+    async fn state(&self, backend: &str) -> State {
+        State { status: self.column(backend, "status").await, weight: self.column(backend, "weight").await }
+    }
+
+    async fn becomes(&self, status: &str, weight: &str) {
+        for (backends, weight) in [(RENDERED, weight), (EARLIER, "1")] {
+            for backend in backends {
+                let what = format!("{backend} {status} with weight {weight}");
+                let expected = State { status: status.to_owned(), weight: weight.to_owned() };
+                wait_for(&what, async || self.state(backend).await == expected).await;
+            }
+        }
+    }
+}
+
+/// Passes the health checks of the rendered file.
+async fn healthy_server() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(b"RTSP/1.0 200 OK\r\n\r\n").await;
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn haproxy_obeys_each_word_and_every_backend_polls_under_its_own_name() {
+    let (check, mut polls) = start(BalancerWord::Up { weight: 100 }).await;
+    let Some(haproxy) = Haproxy::start(&check).await else { return };
+    let mut seen = HashSet::new();
+    for _ in 0..30 {
+        let poll = next(&mut polls).await;
+        let is_first = seen.insert(poll.who);
+        assert!(!is_first || poll.said == BalancerWord::Ready { weight: 100 }, "{:?}", poll.said);
+    }
+    let names = ["lb1/ingestion/d1", "lb1/distribution_rtsp/d1", "lb1/earlier", "127.0.0.1"];
+    assert_eq!(seen, HashSet::from(names.map(str::to_owned)));
+
+    haproxy.becomes("UP", "100").await;
+    check.set_word(BalancerWord::Up { weight: 10 });
+    haproxy.becomes("UP", "10").await;
+    check.set_word(BalancerWord::Drain);
+    haproxy.becomes("DRAIN (agent)", "10").await;
+
+    // `ready` ends it, and `up` alone leaves an operator's own as it is: also that of an agent that was started again.
+    let file = state_file(haproxy.dir.path());
+    check.keep_in(state_file(haproxy.dir.path()));
+    let up = BalancerWord::Up { weight: 60 };
+    check.set_word(up);
+    haproxy.becomes("UP", "60").await;
+    wait_for("all to know it", async || file.load().unwrap().is_some_and(|known: BTreeSet<_>| known.len() == 4)).await;
+    for backend in RENDERED.into_iter().chain(EARLIER) {
+        haproxy.command(&format!("set server {backend}/d1 state drain")).await;
+    }
+    let again = AgentCheckSettings { listen: check.local_addr(), ready_heard: file.load().unwrap().unwrap() };
+    drop((check, polls));
+    wait_for("its port", async || TcpListener::bind(again.listen).await.is_ok()).await;
+    let up = BalancerWord::Up { weight: 70 };
+    let (check, mut polls) = start_with(again, up).await;
+    tokio::time::timeout(SOON, all_told_twice(&mut polls, up)).await.expect("every backend polls on");
+    haproxy.becomes("DRAIN (agent)", "70").await;
+    check.set_word(BalancerWord::Drain);
+    tokio::time::timeout(SOON, all_told_twice(&mut polls, DRAIN)).await.expect("every backend polls on");
+    check.set_word(up);
+    haproxy.becomes("UP", "70").await;
+
+    check.set_word(BalancerWord::Down);
+    haproxy.becomes("DOWN (agent)", "70").await;
+    check.set_word(BalancerWord::Up { weight: 80 });
+    haproxy.becomes("UP", "80").await;
+
+    // An agent that is gone changes nothing: the last word stays.
+    check.set_word(BalancerWord::Drain);
+    haproxy.becomes("DRAIN (agent)", "80").await;
+    drop(check);
+    for backend in RENDERED.into_iter().chain(EARLIER) {
+        wait_for("a poll in vain", async || haproxy.column(backend, "agent_status").await == "L4CON").await;
+    }
+    haproxy.becomes("DRAIN (agent)", "80").await;
+}
+
+fn state_file(dir: &std::path::Path) -> StateFile<BTreeSet<String>> {
+    let writer = Writer { node: mtxfleet_wire::NodeId::new("d1").unwrap(), instance: None };
+    StateFile::open(&StateDir::open(dir, writer).unwrap(), "balancers.json").unwrap()
+}
+
+/// Twice, since a state that must not change shows only when the first answer has been acted on.
+async fn all_told_twice(polls: &mut mpsc::Receiver<Poll>, word: BalancerWord) {
+    let mut told = HashMap::<String, u32>::new();
+    while told.len() < 4 || told.values().any(|times| *times < 2) {
+        let poll = next(polls).await;
+        if poll.said == word {
+            *told.entry(poll.who).or_default() += 1;
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! Who may do what over HTTP: a credential for each purpose, sent as a bearer token (RFC 6750, section 2.1), or for recordings
+//! also as a user's login (RFC 7617). Each answer is counted.
+//!
+//! | door | operator | worker | agent | user of `[access]` |
+//! |---|---|---|---|---|
+//! | orders | yes | | | |
+//! | reports | with a warning | yes | yes | |
+//! | recordings | with a warning | yes; in a strict fleet those that its login may watch | yes | those that it may play |
+//! | settings, sealed | | | yes | |
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use mtxfleet_auth::{Doorman, Network, Question};
+use mtxfleet_sys::figures;
+use mtxfleet_wire::{LOGIN_HEADER, QUERY_HEADER, StreamName};
+use sha2::{Digest, Sha256};
+use tokio::sync::Semaphore;
+
+use super::error::ApiError;
+use super::metrics::Collector;
+
+/// Logins for recordings that one address may have tried at a time. A wrong one counts for [`PAUSE`], as at MediaMTX: so nobody
+/// tries many.
+const TRIED_AT_ONCE: usize = 4;
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// What each is good for stands above. Several of a kind are all taken, so that one can be replaced without a pause.
+#[derive(Debug, Clone, Default)]
+pub struct Keys {
+    pub operators: Vec<String>,
+    pub workers: Vec<String>,
+    /// Derived from the cluster key.
+    pub agents: Vec<String>,
+    /// Who knows the users.
+    pub doorman: Option<Arc<Doorman>>,
+    /// A worker's token opens recordings beside a login only. Then the load balancers, which tell where their clients are.
+    pub strict: Option<Vec<Network>>,
+}
+
+#[derive(Debug)]
+pub struct Auth {
+    tokens: RwLock<Vec<(Holder, Token)>>,
+    doorman: Option<Arc<Doorman>>,
+    strict: RwLock<Option<Vec<Network>>>,
+    /// By address, while one is tried.
+    tries: Mutex<HashMap<Option<IpAddr>, Arc<Semaphore>>>,
+    counts: Mutex<BTreeMap<(Door, Holder, bool), u64>>,
+    /// A worker has the operator's token, and that was said.
+    warned: AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Door {
+    Orders,
+    Reports,
+    Recordings,
+    Settings,
+}
+
+/// Whose credential was sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Holder {
+    Operator,
+    Worker,
+    Agent,
+    User,
+    /// It is nobody's.
+    Stranger,
+    /// None was sent.
+    Nobody,
+}
+
+impl Door {
+    const fn takes(self, holder: Holder) -> bool {
+        match holder {
+            Holder::Operator => !matches!(self, Self::Settings),
+            Holder::Worker => matches!(self, Self::Reports | Self::Recordings),
+            Holder::Agent => !matches!(self, Self::Orders),
+            Holder::User => matches!(self, Self::Recordings),
+            Holder::Stranger | Holder::Nobody => false,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Orders => "orders",
+            Self::Reports => "reports",
+            Self::Recordings => "recordings",
+            Self::Settings => "settings",
+        }
+    }
+}
+
+impl Holder {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Operator => "operator",
+            Self::Worker => "worker",
+            Self::Agent => "agent",
+            Self::User => "user",
+            Self::Stranger => "unknown",
+            Self::Nobody => "none",
+        }
+    }
+}
+
+/// Only the hash is kept: comparing hashes takes as long for a token that is nearly right as for any other.
+struct Token([u8; 32]);
+
+impl std::fmt::Debug for Token {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Token(hidden)")
+    }
+}
+
+impl Token {
+    fn new(text: &str) -> Self {
+        Self(Sha256::digest(text.as_bytes()).into())
+    }
+
+    fn is(&self, other: &Self) -> bool {
+        mtxfleet_auth::password::same(&self.0, &other.0)
+    }
+}
+
+impl Auth {
+    pub(crate) fn new(keys: Keys) -> Self {
+        Self {
+            doorman: keys.doorman.clone(),
+            strict: RwLock::new(keys.strict.clone()),
+            tokens: RwLock::new(tokens(keys)),
+            tries: Mutex::default(),
+            counts: Mutex::default(),
+            warned: AtomicBool::new(false),
+        }
+    }
+
+    /// From now on these tokens are good, and no others. Who the users are stays with their doorman.
+    pub fn replace_tokens(&self, keys: Keys) {
+        self.strict.write().unwrap_or_else(PoisonError::into_inner).clone_from(&keys.strict);
+        *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens(keys);
+    }
+
+    /// May the sender change the node?
+    pub(super) fn operator(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        if !self.knows(Holder::Operator) {
+            return Err(ApiError::forbidden(
+                "no token is configured, so nothing can be changed over HTTP; set `token` or `token_file` in section [http] of the \
+                 agent's configuration, then: systemctl reload mtxfleet",
+            ));
+        }
+        self.open(Door::Orders, self.holder(headers))
+    }
+
+    /// May the sender report as workers do?
+    pub(super) fn worker(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        let holder = self.holder(headers);
+        if holder != Holder::Agent && !self.takes_reports() {
+            return Err(ApiError::forbidden(
+                "no token is configured, so nothing is taken from workers over HTTP; set `worker_token` in section [http] of the \
+                 agent's configuration, then: systemctl reload mtxfleet",
+            ));
+        }
+        self.open(Door::Reports, holder)
+    }
+
+    /// Is the sender another agent of the fleet?
+    pub(super) fn agent(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        self.open(Door::Settings, self.holder(headers))
+    }
+
+    /// There is a token with which workers can report.
+    pub(crate) fn takes_reports(&self) -> bool {
+        self.knows(Holder::Operator) || self.knows(Holder::Worker)
+    }
+
+    /// May the sender play this stream's recordings?
+    pub(super) async fn recordings(
+        &self,
+        headers: &HeaderMap,
+        from: Option<IpAddr>,
+        stream: &StreamName,
+    ) -> Result<(), ApiError> {
+        let doorman = self.doorman.as_ref().filter(|doorman| doorman.guards());
+        let question = || question(credential(headers, header::AUTHORIZATION.as_str()), from, stream);
+        let holder = match (self.holder(headers), doorman) {
+            (Holder::Worker, Some(doorman)) => {
+                self.may_watch(doorman, headers, from, stream).await?;
+                Holder::Worker
+            }
+            // Whoever comes from some networks needs none.
+            (Holder::Nobody, Some(doorman)) if doorman.allows_here(&question()).await => Holder::User,
+            (Holder::Stranger, Some(doorman)) if self.is_user(doorman, &question(), from).await => Holder::User,
+            (holder, _) => holder,
+        };
+        let is_asked = doorman.is_some();
+        if !matches!(holder, Holder::Agent | Holder::User) && !is_asked && !self.takes_reports() {
+            return Err(ApiError::forbidden(
+                "no token is configured, so no recordings are given over HTTP; set `worker_token` in section [http] of the agent's \
+                 configuration, then: systemctl reload mtxfleet",
+            ));
+        }
+        // Browsers then ask their users for a name and a password.
+        let asking = |refused: ApiError| refused.with_header("www-authenticate", "Basic realm=\"mtxfleet\"");
+        self.open(Door::Recordings, holder).map_err(|refused| if is_asked { asking(refused) } else { refused })
+    }
+
+    /// Of who has a worker's token.
+    async fn may_watch(
+        &self,
+        doorman: &Doorman,
+        headers: &HeaderMap,
+        from: Option<IpAddr>,
+        stream: &StreamName,
+    ) -> Result<(), ApiError> {
+        let Some(balancers) = self.strict.read().unwrap_or_else(PoisonError::into_inner).clone() else { return Ok(()) };
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let is_balancer = from.is_some_and(|from| balancers.iter().any(|network| network.contains(from)));
+        let from = text("x-forwarded-for").filter(|_| is_balancer).and_then(|told| told.parse().ok()).or(from);
+        let mut asked =
+            Question { action: "read".to_owned(), ..question(credential(headers, LOGIN_HEADER), from, stream) };
+        let query = text(QUERY_HEADER).unwrap_or_default();
+        if let Some((_, token)) =
+            url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "token" || key == "jwt")
+        {
+            asked.token = token.into_owned();
+        }
+        asked.rest.insert("query".to_owned(), query.into());
+        // It waits to be asked for its login, which is no wrong one.
+        let is_first = text(LOGIN_HEADER) == Some("") && query.is_empty();
+        if if is_first { doorman.allows_here(&asked).await } else { self.is_user(doorman, &asked, from).await } {
+            return Ok(());
+        }
+        if !is_first {
+            self.count(Door::Recordings, Holder::Worker, false);
+        }
+        let why = "in this fleet it opens the recordings of streams that the worker's login may watch, and no others; a library of \
+                   an earlier release shows no login";
+        // A worker is to show its login beside its token.
+        Err(ApiError::unauthorised(why).with_header(LOGIN_HEADER, "wanted"))
+    }
+
+    fn count(&self, door: Door, holder: Holder, opens: bool) {
+        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry((door, holder, opens)).or_default() += 1;
+    }
+
+    async fn is_user(&self, doorman: &Doorman, question: &Question, from: Option<IpAddr>) -> bool {
+        let tries = {
+            let mut tries = self.tries.lock().unwrap_or_else(PoisonError::into_inner);
+            tries.retain(|_, tries| Arc::strong_count(tries) > 1);
+            let new = || Arc::new(Semaphore::new(TRIED_AT_ONCE));
+            Arc::clone(tries.entry(from.map(|address| address.to_canonical())).or_insert_with(new))
+        };
+        let Ok(place) = tries.acquire_owned().await else { return false };
+        let is_user = doorman.allows_here(question).await;
+        if !is_user {
+            tokio::spawn(async move {
+                tokio::time::sleep(PAUSE).await;
+                drop(place);
+            });
+        }
+        is_user
+    }
+
+    fn knows(&self, holder: Holder) -> bool {
+        self.tokens.read().unwrap_or_else(PoisonError::into_inner).iter().any(|(of, _)| *of == holder)
+    }
+
+    fn holder(&self, headers: &HeaderMap) -> Holder {
+        match credential(headers, header::AUTHORIZATION.as_str()) {
+            None => Holder::Nobody,
+            Some((scheme, _)) if !scheme.eq_ignore_ascii_case("bearer") => Holder::Stranger,
+            Some((_, sent)) => {
+                let sent = Token::new(sent);
+                let tokens = self.tokens.read().unwrap_or_else(PoisonError::into_inner);
+                tokens.iter().find(|(_, token)| token.is(&sent)).map_or(Holder::Stranger, |(holder, _)| *holder)
+            }
+        }
+    }
+
+    fn open(&self, door: Door, holder: Holder) -> Result<(), ApiError> {
+        let opens = door.takes(holder);
+        self.count(door, holder, opens);
+        if opens && door != Door::Orders && holder == Holder::Operator && !self.warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "a worker has http.token, with which it could order drains; give workers http.worker_token instead"
+            );
+        }
+        match holder {
+            _ if opens => Ok(()),
+            Holder::Nobody => {
+                Err(ApiError::unauthorised("this needs a token: send the header `Authorization: Bearer TOKEN`"))
+            }
+            Holder::Worker | Holder::Agent if door == Door::Orders => Err(ApiError::unauthorised(
+                "orders need `http.token` of the agent's configuration; this is another token",
+            )),
+            _ => Err(ApiError::unauthorised("the token is not the one in this agent's configuration")),
+        }
+    }
+
+    /// Who came to which door.
+    pub(super) fn collector(self: &Arc<Self>) -> Collector {
+        let auth = Arc::clone(self);
+        Box::new(move || {
+            let counts = auth.counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let sample = |(&(door, holder, opens), &count): (&(Door, Holder, bool), &u64)| {
+                let answer = if opens { "allowed" } else { "refused" };
+                LOGINS.labelled(&[("door", door.name()), ("as", holder.name()), ("answer", answer)], count as f64)
+            };
+            counts.iter().map(sample).collect()
+        })
+    }
+}
+
+/// An empty token is none: nobody is let in by sending nothing.
+fn tokens(keys: Keys) -> Vec<(Holder, Token)> {
+    let of = |holder: Holder, tokens: Vec<String>| {
+        tokens.into_iter().filter(|text| !text.is_empty()).map(move |text| (holder, Token::new(&text)))
+    };
+    let ours = of(Holder::Operator, keys.operators).chain(of(Holder::Worker, keys.workers));
+    ours.chain(of(Holder::Agent, keys.agents)).collect()
+}
+
+/// Scheme and credential.
+fn credential<'a>(headers: &'a HeaderMap, name: &str) -> Option<(&'a str, &'a str)> {
+    let (scheme, sent) = headers.get(name)?.to_str().ok()?.split_once(' ')?;
+    Some((scheme, sent.trim()))
+}
+
+/// As MediaMTX asks for its own playback server.
+fn question(credential: Option<(&str, &str)>, from: Option<IpAddr>, stream: &StreamName) -> Question {
+    let mut question = Question {
+        ip: from.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
+        action: "playback".to_owned(),
+        path: stream.to_string(),
+        ..Question::default()
+    };
+    let Some((scheme, sent)) = credential else { return question };
+    if scheme.eq_ignore_ascii_case("basic") {
+        let login = STANDARD.decode(sent).ok().and_then(|login| String::from_utf8(login).ok());
+        if let Some((user, password)) = login.as_deref().and_then(|login| login.split_once(':')) {
+            question.user = user.to_owned();
+            question.password = password.to_owned();
+            question.token = password.to_owned();
+        }
+    } else if scheme.eq_ignore_ascii_case("bearer") {
+        question.token = sent.to_owned();
+    }
+    question
+}
+
+figures! {
+    FIGURES;
+    counter LOGINS = "mtxfleet_http_logins_total",
+        "Requests to this agent that need a credential, and whose it was. Labels: `door`: `orders`, `reports`, \
+         `recordings`, `settings`; `as`: `operator`, `worker`, `agent`, `user`, `unknown`, `none`; `answer`: `allowed`, \
+         `refused`.";
+}

@@ -1,0 +1,101 @@
+//! Versions on their way from one agent to another: sealed with the cluster key, since they hold passwords.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use mtxfleet_config_reader::ClusterKey;
+use mtxfleet_fleet_settings::{History, Version};
+use mtxfleet_gossip_cipher::{Cipher, NONCE, TAG};
+use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_wire::SettingsId;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::recordings::fetch;
+
+pub const ADDRESS: &str = "/v1/settings/versions";
+
+/// Bytes of text in one answer, but for a version that is longer.
+const AT_ONCE: usize = 1 << 20;
+/// Bytes of an answer, at most.
+const LONGEST: usize = 8 << 20;
+const WITHIN: Duration = Duration::from_secs(10);
+
+/// Body of the question.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KnownVersions {
+    /// Versions that the one who asks has.
+    pub has: BTreeSet<SettingsId>,
+}
+
+/// What `known` lacks, for whoever has the key.
+///
+/// # Errors
+/// When the machine gives no random numbers.
+pub fn answer(history: &History, known: &KnownVersions, key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
+    let lacking = history.lacking(&known.has, AT_ONCE);
+    seal(&serde_json::to_vec(&lacking.iter().map(Arc::as_ref).collect::<Vec<&Version>>())?, key)
+}
+
+fn seal(text: &[u8], key: &ClusterKey) -> anyhow::Result<Vec<u8>> {
+    let mut packed = zstd::bulk::compress(text, 0)?;
+    let mut nonce = [0; NONCE];
+    getrandom::fill(&mut nonce).context("this machine gives no random numbers")?;
+    let tag = Cipher::new(&key.settings_key()).seal(&nonce, &[], &mut packed);
+    Ok([&nonce[..], &tag, &packed].concat())
+}
+
+fn open(sealed: &[u8], keys: &[ClusterKey]) -> anyhow::Result<Vec<u8>> {
+    let (nonce, rest) = sealed.split_first_chunk::<NONCE>().context("it is too short")?;
+    let (tag, packed) = rest.split_first_chunk::<TAG>().context("it is too short")?;
+    let with = |key: &ClusterKey| {
+        let mut packed = packed.to_vec();
+        Cipher::new(&key.settings_key()).open(nonce, &[], &mut packed, tag).then_some(packed)
+    };
+    let packed = keys.iter().find_map(with).context("it is sealed with another cluster.key")?;
+    Ok(zstd::bulk::decompress(&packed, LONGEST)?)
+}
+
+/// What the agent at `http` has and this one lacks, a part of it if that is much.
+///
+/// # Errors
+/// No answer, or one that is not the fleet's.
+pub async fn ask(
+    client: &reqwest::Client,
+    agent_login: &AgentLogin,
+    keys: &[ClusterKey],
+    http: &str,
+    has: BTreeSet<SettingsId>,
+) -> anyhow::Result<Vec<Arc<Version>>> {
+    let url = format!("{}{ADDRESS}", http.trim_end_matches('/'));
+    let request = agent_login.sign(client.post(url).json(&KnownVersions { has }).timeout(WITHIN), true);
+    let sealed = fetch(request, LONGEST).await.map_err(anyhow::Error::msg)?;
+    let versions: Vec<Version> = serde_json::from_slice(&open(&sealed, keys)?)?;
+    Ok(versions.into_iter().map(Arc::new).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_fleet_settings::Change;
+    use mtxfleet_wire::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn versions_are_opened_with_the_key_or_the_next_one_and_tell_nobody_else_anything() {
+        let [old, new] = [0x0f, 0xab].map(|byte| ClusterKey::new([byte; 32]));
+        let mut history = History::default();
+        let text = "token = \"s3cret-s3cret-s3cret\"\n".repeat(4);
+        history.change(Change { text, ..Change::default() }, 1, UnixMillis(1)).expect("the first");
+        let sealed = answer(&history, &KnownVersions { has: BTreeSet::new() }, &old).expect("sealed");
+        assert!(!sealed.windows(6).any(|part| part == b"s3cret"));
+        for keys in [&[old][..], &[new, old]] {
+            let opened = open(&sealed, keys).expect("it has the key");
+            assert_eq!(serde_json::from_slice::<History>(&opened).expect("read"), history);
+        }
+        open(&sealed, &[new]).expect_err("another fleet's");
+        open(&sealed[..30], &[old]).expect_err("half of it");
+    }
+}

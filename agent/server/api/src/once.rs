@@ -1,0 +1,174 @@
+//! Answers made once for all who ask before something changes: in a large fleet one takes milliseconds, and each worker asks.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, SystemTime};
+
+use axum::body::Bytes;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use mtxfleet_state_dir::state_dir;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::Snapshot;
+use super::budget::{Budget, json};
+use super::error::ApiError;
+use crate::workers::FoundWorkers;
+
+/// `/metrics` is made anew after so long, also where the node has nothing new to show: edges count by themselves, and the age of what
+/// MediaMTX said grows.
+const FIGURES_FOR: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(super) struct Answers {
+    pub(super) budget: Budget,
+    of_fleet: Mutex<Made<Snapshot, Bytes>>,
+    of_workers: Mutex<Made<FoundWorkers, Bytes>>,
+    figures: Mutex<Made<Snapshot, (Instant, Bytes)>>,
+}
+
+#[derive(Debug)]
+struct Made<S, A> {
+    /// Only to know it again: what is shown no more takes no memory.
+    of: Weak<S>,
+    answers: BTreeMap<&'static str, A>,
+}
+
+impl<S, A> Default for Made<S, A> {
+    fn default() -> Self {
+        Self { of: Weak::new(), answers: BTreeMap::new() }
+    }
+}
+
+impl<S, A: Clone> Made<S, A> {
+    fn once(
+        &mut self,
+        asked: &'static str,
+        now: &Arc<S>,
+        make: impl FnOnce(&S) -> Result<A, ApiError>,
+    ) -> Result<A, ApiError> {
+        if self.of.as_ptr() != Arc::as_ptr(now) {
+            *self = Self { of: Arc::downgrade(now), answers: BTreeMap::new() };
+        }
+        if let Some(answer) = self.answers.get(asked) {
+            return Ok(answer.clone());
+        }
+        let answer = make(now)?;
+        self.answers.insert(asked, answer.clone());
+        Ok(answer)
+    }
+}
+
+/// Who asks while an answer is made waits for it.
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Answers {
+    pub(super) fn new(budget: Budget) -> Self {
+        let (of_fleet, of_workers, figures) = Default::default();
+        Self { budget, of_fleet, of_workers, figures }
+    }
+
+    pub(super) fn json<T: Serialize>(
+        &self,
+        route: &'static str,
+        now: &Arc<Snapshot>,
+        make: impl FnOnce(&Snapshot) -> T,
+    ) -> Result<Response, ApiError> {
+        lock(&self.of_fleet).once(route, now, |now| self.budget.write(&make(now))).map(json)
+    }
+
+    /// `/v1/workers`.
+    pub(super) fn workers(&self, found: &Arc<FoundWorkers>) -> Result<Response, ApiError> {
+        lock(&self.of_workers).once("", found, |found| self.budget.write(&found.view())).map(json)
+    }
+
+    /// `/metrics`.
+    pub(super) fn figures(
+        &self,
+        now: &Arc<Snapshot>,
+        render: impl FnOnce(&Snapshot) -> String,
+    ) -> Result<Response, ApiError> {
+        let mut figures = lock(&self.figures);
+        figures.answers.retain(|_, (made, _)| made.elapsed() < FIGURES_FOR);
+        let (_, text) =
+            figures.once("", now, |now| Ok((Instant::now(), self.budget.hold(render(now).into_bytes())?)))?;
+        Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
+    }
+}
+
+/// A file's content, read once for all who ask before it changes.
+#[derive(Debug)]
+pub(super) struct OfFile {
+    file: PathBuf,
+    budget: Budget,
+    read: Mutex<Option<(SystemTime, Bytes)>>,
+}
+
+impl OfFile {
+    pub(super) const fn new(file: PathBuf, budget: Budget) -> Self {
+        Self { file, budget, read: Mutex::new(None) }
+    }
+
+    /// Blocks. The inner error: it is there, and there is no room for it.
+    pub(super) fn content(&self) -> io::Result<Result<Bytes, ApiError>> {
+        let mut read = lock(&self.read);
+        let changed = std::fs::metadata(&self.file)?.modified()?;
+        if let Some((_, content)) = read.as_ref().filter(|(at, _)| *at == changed) {
+            return Ok(Ok(content.clone()));
+        }
+        *read = None;
+        let content = self.budget.hold(state_dir::content(&self.file)?);
+        *read = content.as_ref().ok().map(|content| (changed, content.clone()));
+        Ok(content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_wire::{NodeId, UnixMillis};
+
+    use super::*;
+
+    fn snapshot() -> Arc<Snapshot> {
+        Arc::new(Snapshot::starting("a", &NodeId::new("n").expect("an id"), UnixMillis(1)))
+    }
+
+    #[test]
+    fn an_answer_is_made_once_until_something_changes() {
+        let (answers, mut made) = (Answers::new(Budget::new(0)), 0);
+        let now = snapshot();
+        for _ in 0..3 {
+            let answer = answers.json("/v1/fleet", &now, |snapshot| {
+                made += 1;
+                snapshot.fleet.clone()
+            });
+            assert!(answer.is_ok());
+        }
+        answers.json("/v1/streams", &now, |_| made += 10).expect("made");
+        answers.json("/v1/fleet", &snapshot(), |_| made += 100).expect("made");
+        assert_eq!(made, 111);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn figures_are_made_anew_for_a_new_snapshot_and_after_a_moment() {
+        let (answers, now, mut made) = (Answers::new(Budget::new(0)), snapshot(), 0);
+        let mut scrape = |now: &Arc<Snapshot>| {
+            let count = |_: &Snapshot| {
+                made += 1;
+                String::new()
+            };
+            answers.figures(now, count).expect("made");
+            made
+        };
+        assert_eq!([scrape(&now), scrape(&now), scrape(&snapshot())], [1, 1, 2]);
+        let newer = snapshot();
+        assert_eq!(scrape(&newer), 3);
+        tokio::time::advance(FIGURES_FOR).await;
+        assert_eq!([scrape(&newer), scrape(&newer)], [4, 4]);
+    }
+}

@@ -1,0 +1,382 @@
+//! `GET /v1/recordings/{stream}` and `GET /v1/playback/{stream}`: the rolling recordings of the ingestion nodes.
+//!
+//! ```text
+//!  worker --bearer token--> any agent --the same, `here`--> agents of ingestion nodes --> segment files
+//!                                                                                     --> MediaMTX's playback, by time
+//! ```
+//! Workers read the files (`segments`, which `folders` finds): what follows what stands in them, and one that is broken hides no
+//! other. Who asks by time gets it from MediaMTX's playback server, which listens on loopback and stays there. Whoever was the owner
+//! of a stream keeps its recording for a while, so every ingestion node is asked, and nobody has to remember who was it when. What is
+//! older, or of a node that is gone, is in the archive (`archived`).
+
+mod archived;
+mod asked;
+mod folders;
+mod segments;
+mod whose;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::Query;
+use axum::extract::rejection::QueryRejection;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::{BoxError, Extension};
+use futures::{Stream, StreamExt as _};
+use mtxfleet_archive::Archive;
+use mtxfleet_mediamtx::{Credentials, rfc3339};
+use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_wire::{
+    NodeClock, NodeId, RecordedSpan, RecordingsView, StreamName, UnansweredNode, UnixMillis, with_causes,
+};
+use serde::Deserialize;
+use tokio::sync::Semaphore;
+use url::Url;
+
+use super::Snapshot;
+use super::budget::{Budget, json};
+use super::error::ApiError;
+use super::routes::AppState;
+use asked::{HOW_TO_ASK, Wanted, check_time};
+pub(super) use asked::{ListQuery, PlaybackQuery};
+use folders::Folders;
+use whose::{Peer, dead, holder, owner, peers, source};
+
+/// Recordings handed out at a time by one agent. Most wait for their worker, which takes them as fast as it works, and hold
+/// no more than a connection.
+pub(super) const AT_A_TIME: usize = 128;
+
+/// For a list, and for the head of an answer.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// For each list, where a worker asks: it waits 5 s for all of them, and one may have what it needs.
+const SOON: Duration = Duration::from_secs(2);
+
+/// Between two pieces of an answer.
+const STALL: Duration = Duration::from_secs(10);
+
+/// MediaMTX's list of one path, in bytes: some 100 for each hole in the recording.
+const LIST_BYTES: usize = 4 << 20;
+
+/// Another agent's list. Those of before name every file: 10 MB for a month.
+const AGENT_ANSWER_BYTES: usize = 16 << 20;
+
+/// So MediaMTX's playback server says, with 400, of a stream that it never had.
+const NO_FOLDER: &str = "no such file or directory";
+
+/// Where recordings are got from.
+#[derive(Debug, Clone)]
+pub struct PlaybackSettings {
+    /// MediaMTX's playback server on this node; `None` on a distribution node.
+    pub server: Option<Url>,
+    /// Where it records; `None` where that is not known here, or nothing is recorded.
+    pub folder: Option<PathBuf>,
+    /// Where recordings outlive their node; `None`: nowhere.
+    pub archive: Option<Archive>,
+    /// For it: the fleet's own user.
+    pub credentials: Credentials,
+    /// For the other agents.
+    pub agent_login: AgentLogin,
+    /// Counts the answers from this node's own recordings that are under way.
+    pub fetched: Arc<AtomicU32>,
+}
+
+#[derive(Debug)]
+pub(super) struct Recordings {
+    settings: PlaybackSettings,
+    http: reqwest::Client,
+    free: Arc<Semaphore>,
+    folders: Arc<Folders>,
+    budget: Budget,
+}
+
+/// One entry of MediaMTX's `/list`.
+#[derive(Debug, Deserialize)]
+struct Entry {
+    start: String,
+    duration: f64,
+}
+
+impl Recordings {
+    pub(super) fn new(settings: PlaybackSettings, budget: Budget) -> Self {
+        // Without any option set this cannot fail but for a missing TLS provider, which `main` installs.
+        let http = settings.agent_login.client().connect_timeout(ANSWER_WITHIN).read_timeout(STALL).build();
+        let free = Arc::new(Semaphore::new(AT_A_TIME));
+        Self { settings, http: http.unwrap_or_default(), free, folders: Arc::default(), budget }
+    }
+
+    /// What all ingestion nodes have of a stream; the archive is not asked.
+    async fn listed(&self, snapshot: &Snapshot, stream: &StreamName, query: &ListQuery) -> RecordingsView {
+        let peers = if query.here { Vec::new() } else { peers(snapshot) };
+        let asked = peers.iter().map(async |peer| (peer, self.spans_of(peer, stream, query).await));
+        let own = self.own_recordings(&snapshot.node.node, stream, query);
+        let (mut view, others) = tokio::join!(own, futures::future::join_all(asked));
+        for (peer, answer) in others {
+            match answer {
+                Ok(of_peer) => {
+                    view.spans.extend(of_peer.spans);
+                    view.segments.extend(of_peer.segments);
+                    view.clocks.extend(of_peer.clocks);
+                    view.unanswered.extend(of_peer.unanswered);
+                }
+                Err(why) => view.unanswered.push(UnansweredNode { node: peer.node.clone(), why }),
+            }
+        }
+        view
+    }
+
+    /// What this node itself has of it.
+    async fn own_recordings(&self, own: &NodeId, stream: &StreamName, query: &ListQuery) -> RecordingsView {
+        let now = Clock::wall();
+        let segments = self.own_segments(stream, own, query.segments(now)).await;
+        let (clocks, is_read) = (vec![NodeClock { node: own.clone(), now }], !segments.is_empty());
+        let stream = stream.clone();
+        let mut view = RecordingsView { stream, spans: Vec::new(), segments, clocks, unanswered: Vec::new() };
+        if query.ago.is_some() && is_read {
+            // MediaMTX would open every file for it.
+            return view;
+        }
+        match self.own_spans(&view.stream, query, own).await {
+            Ok(spans) => view.spans = spans,
+            // One empty file is enough for that.
+            Err(_) if is_read => {}
+            Err(why) => view.unanswered.push(UnansweredNode { node: own.clone(), why }),
+        }
+        view
+    }
+
+    /// Whose recording is meant by who names no node, and when it begins: whoever had the stream at that time, which may not be its owner.
+    async fn holder(
+        &self,
+        snapshot: &Snapshot,
+        stream: &StreamName,
+        wanted: &Wanted,
+    ) -> Result<(NodeId, UnixMillis), ApiError> {
+        let listed = self.listed(snapshot, stream, &wanted.in_lists()).await;
+        // A list may fail, and nobody knows then when it begins.
+        let owner = || Some((owner(snapshot, stream)?, UnixMillis(u64::MAX)));
+        holder(&listed, wanted).or_else(owner).ok_or_else(|| gone(stream))
+    }
+
+    /// What `peer` has of it, or this node itself.
+    async fn of_node(&self, peer: Option<Peer>, stream: &StreamName, wanted: &Wanted) -> Result<Response, ApiError> {
+        let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| busy())?;
+        let under_way = || UnderWay::of(&self.settings.fetched);
+        let request = match (&peer, wanted, &self.settings.server) {
+            (Some(peer), ..) => {
+                let node = ("node", peer.node.to_string());
+                self.remote(peer, "playback", stream).query(&wanted.query()).query(&[node])
+            }
+            (None, Wanted::Segment(place), _) => {
+                return match self.own_segment(stream, place, (permit, under_way())).await {
+                    Ok(answer) => answer.ok_or_else(|| gone(stream)),
+                    Err(error) => Err(gateway(&format!("the recording cannot be read: {error}"))),
+                };
+            }
+            (None, Wanted::Time { .. }, Some(server)) => {
+                let rest = [("path", stream.as_str()), ("format", "fmp4")];
+                self.local(server, "get").query(&wanted.query()).query(&rest)
+            }
+            (None, Wanted::Time { .. }, None) => {
+                return Err(ApiError::not_found("a distribution node holds no recordings"));
+            }
+        };
+        let answer = tokio::time::timeout(ANSWER_WITHIN, request.send())
+            .await
+            .map_err(|_| gateway(&format!("the recording did not answer within {} s", ANSWER_WITHIN.as_secs())))?
+            .map_err(|error| gateway(&format!("the recording cannot be reached: {}", with_causes(&error))))?;
+        let status = answer.status();
+        if status == StatusCode::OK {
+            return Ok(mp4(answer.bytes_stream(), (permit, peer.is_none().then(under_way))));
+        }
+        let is_missing = status == StatusCode::NOT_FOUND
+            || (status == StatusCode::BAD_REQUEST
+                && peer.is_none()
+                && bounded(answer, LIST_BYTES).await.is_ok_and(|body| holds(&body, NO_FOLDER)));
+        Err(match status {
+            _ if is_missing => gone(stream),
+            StatusCode::SERVICE_UNAVAILABLE if peer.is_some() => busy(),
+            status => gateway(&format!("the recording's server answered {status}")),
+        })
+    }
+
+    async fn own_spans(
+        &self,
+        stream: &StreamName,
+        query: &ListQuery,
+        own: &NodeId,
+    ) -> Result<Vec<RecordedSpan>, String> {
+        let Some(server) = &self.settings.server else { return Ok(Vec::new()) };
+        let request = self.local(server, "list").query(&[("path", stream.as_str())]).query(&query.range());
+        let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
+        let status = answer.status();
+        let body = bounded(answer, LIST_BYTES).await?;
+        match status {
+            StatusCode::NOT_FOUND => return Ok(Vec::new()),
+            StatusCode::BAD_REQUEST if holds(&body, NO_FOLDER) => return Ok(Vec::new()),
+            StatusCode::OK => {}
+            status => return Err(format!("MediaMTX's playback server answered {status}")),
+        }
+        let entries: Vec<Entry> = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        let span = |entry: Entry| {
+            // Rounded down it lies before the span, where MediaMTX finds nothing.
+            let decimals = entry.start.split_once('.').map_or("", |(_, rest)| rest).bytes();
+            let more = decimals.take_while(u8::is_ascii_digit).skip(3).any(|digit| digit != b'0');
+            let start = UnixMillis(rfc3339::parse(&entry.start)?.0 + u64::from(more));
+            entry.duration.is_finite().then(|| RecordedSpan { node: own.clone(), start, seconds: entry.duration })
+        };
+        Ok(entries.into_iter().filter_map(span).collect())
+    }
+
+    async fn spans_of(&self, peer: &Peer, stream: &StreamName, query: &ListQuery) -> Result<RecordingsView, String> {
+        let request = self.remote(peer, "recordings", stream).query(&query.range()).query(&[("ago", query.ago)]);
+        let answer = request.timeout(query.within()).send().await.map_err(|error| with_causes(&error))?;
+        if answer.status() != StatusCode::OK {
+            return Err(format!("its agent answered {}", answer.status()));
+        }
+        let body = bounded(answer, AGENT_ANSWER_BYTES).await?;
+        serde_json::from_slice(&body).map_err(|error| error.to_string())
+    }
+
+    fn local(&self, server: &Url, what: &str) -> reqwest::RequestBuilder {
+        let url = format!("{}/{what}", server.as_str().trim_end_matches('/'));
+        self.http.get(url).header(header::AUTHORIZATION, self.settings.credentials.basic())
+    }
+
+    fn remote(&self, peer: &Peer, what: &str, stream: &StreamName) -> reqwest::RequestBuilder {
+        // A stream's name holds no character that a path would need escaped.
+        let request = self.http.get(format!("{}/v1/{what}/{stream}", peer.http)).query(&[("here", "true")]);
+        self.settings.agent_login.sign(request, peer.knows_agents)
+    }
+}
+
+pub(super) async fn list(
+    app: AppState,
+    Extension(stream): Extension<StreamName>,
+    query: Result<Query<ListQuery>, QueryRejection>,
+) -> Result<Response, ApiError> {
+    let Query(query) = query.map_err(|_| ApiError::bad("`here` is true or false, and `ago` a number of seconds"))?;
+    for time in [&query.start, &query.end].into_iter().flatten() {
+        check_time(time)?;
+    }
+    let snapshot = app.now();
+    let listed = app.recordings.listed(&snapshot, &stream, &query);
+    let (mut view, (archived, unanswered)) = tokio::join!(listed, app.recordings.archived_spans(&stream, &query));
+    if !query.here {
+        view.unanswered.extend(dead(&snapshot));
+    }
+    view.spans.extend(archived);
+    view.unanswered.extend(unanswered);
+    view.spans.sort_by_key(|span| span.start);
+    view.segments.sort_by_key(|segment| segment.start);
+    app.recordings.budget.write(&view).map(json)
+}
+
+pub(super) async fn playback(
+    app: AppState,
+    Extension(stream): Extension<StreamName>,
+    query: Result<Query<PlaybackQuery>, QueryRejection>,
+) -> Result<Response, ApiError> {
+    let Query(query) = query.map_err(|_| ApiError::bad(HOW_TO_ASK))?;
+    let wanted = Wanted::of(&query)?;
+    let snapshot = app.now();
+    // Who names another node wants that one's.
+    let may_be_archived = !query.here && query.node.as_deref().is_none_or(|node| node == Archive::NAME);
+    let archived = async |since| match may_be_archived {
+        true => app.recordings.archived(&stream, &wanted, since).await,
+        false => Ok(None),
+    };
+    let mut rest = None;
+    let whose = match &query.node {
+        _ if query.here => Ok(snapshot.node.node.to_string()),
+        Some(node) => Ok(node.clone()),
+        None => {
+            let held = app.recordings.holder(&snapshot, &stream, &wanted).await;
+            // That node would leave out what it has deleted.
+            if let Ok((_, since)) = held
+                // Its begin is rounded up, and the archive's are rounded down.
+                && let Ok(Some(answer)) = archived(UnixMillis(since.0.saturating_sub(1))).await
+            {
+                return Ok(answer);
+            }
+            held.map(|(node, since)| {
+                rest = wanted.rest(since);
+                node.to_string()
+            })
+        }
+    };
+    let answer = match whose.and_then(|whose| source(&snapshot, &whose)) {
+        Ok(from) => app.recordings.of_node(from, &stream, rest.as_ref().unwrap_or(&wanted)).await,
+        Err(nowhere) => Err(nowhere),
+    };
+    match answer {
+        Ok(answer) => Ok(answer),
+        Err(error) => archived(UnixMillis(u64::MAX)).await?.ok_or(error),
+    }
+}
+
+/// Counts while it is there.
+struct UnderWay(Arc<AtomicU32>);
+
+impl UnderWay {
+    fn of(count: &Arc<AtomicU32>) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(count))
+    }
+}
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Passed through piece by piece; what is to be held is held until the last one.
+fn mp4<E: Into<BoxError> + 'static>(
+    pieces: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
+    held: impl Send + 'static,
+) -> Response {
+    let body = pieces.map(move |piece| {
+        let _held = &held;
+        piece.map_err(Into::<BoxError>::into)
+    });
+    ([(header::CONTENT_TYPE, "video/mp4")], Body::from_stream(body)).into_response()
+}
+
+/// The body of an answer that is no error, of so many bytes at most.
+pub(crate) async fn fetch(request: reqwest::RequestBuilder, most: usize) -> Result<Vec<u8>, String> {
+    let answer = request.send().await.and_then(reqwest::Response::error_for_status);
+    bounded(answer.map_err(|error| with_causes(&error))?, most).await
+}
+
+async fn bounded(mut answer: reqwest::Response, most: usize) -> Result<Vec<u8>, String> {
+    let mut body = Vec::new();
+    while let Some(piece) = answer.chunk().await.map_err(|error| with_causes(&error))? {
+        if body.len() + piece.len() > most {
+            return Err(format!("an answer of more than {most} bytes"));
+        }
+        body.extend_from_slice(&piece);
+    }
+    Ok(body)
+}
+
+fn holds(body: &[u8], text: &str) -> bool {
+    String::from_utf8_lossy(body).contains(text)
+}
+
+fn gone(stream: &StreamName) -> ApiError {
+    ApiError::not_found(format!("no such recording of {stream} there; GET /v1/recordings/{stream} lists what there is"))
+}
+
+fn busy() -> ApiError {
+    ApiError::unavailable("as many recordings are handed out as may be; try again")
+}
+
+fn gateway(text: &str) -> ApiError {
+    ApiError::new(StatusCode::BAD_GATEWAY, text)
+}

@@ -1,0 +1,272 @@
+//! Connections: how many, and how long each may take for what.
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::Router;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use mtxfleet_sys::figures;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{Sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::EventFeed;
+use super::error::{ApiError, PROBLEM};
+use super::metrics::Collector;
+use super::places::{ClientLimit, Permit};
+
+/// What a client may take.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    /// Connections at a time, those of event clients among them, half of them for one address. More are told 503 and closed.
+    pub connections: usize,
+    /// Until the whole head of a request is there; also how long a connection may idle between two requests.
+    pub head_within: Duration,
+    /// A client that takes neither all that there is for it nor [`ENOUGH`] for this long is dropped.
+    pub stall: Duration,
+    /// Bytes of long answers that there are at a time, for all clients together.
+    pub answers: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: 1536,
+            head_within: mtxfleet_wire::CLOSED_AFTER,
+            stall: Duration::from_secs(15),
+            answers: 128 << 20,
+        }
+    }
+}
+
+/// Bytes: 35 kbit/s is the least that somebody reads a long answer with.
+const ENOUGH: usize = 64 * 1024;
+
+/// Bytes of a request's head and of what is read ahead, at most.
+const BUFFER: usize = 32 * 1024;
+
+/// For who comes when there are too many; no request is read before it.
+static TOO_MANY: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let body =
+        ApiError::unavailable("too many connections, or too many from your address; try again in a while").body(None);
+    let head = format!(
+        "HTTP/1.1 503 Service Unavailable\r\ncontent-type: {PROBLEM}\r\nretry-after: 1\r\nconnection: close\r\n\
+         content-length: {}\r\n\r\n",
+        body.len()
+    );
+    [head.into_bytes(), body].concat()
+});
+
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    open: AtomicUsize,
+    refused: AtomicU64,
+}
+
+/// How clients of one listener come.
+#[derive(Clone)]
+pub(super) struct Tls {
+    pub acceptor: TlsAcceptor,
+    /// Else it is for those who begin with it.
+    pub is_required: bool,
+}
+
+/// What TLS begins with (RFC 8446, section 5.1), and no request.
+const HANDSHAKE: u8 = 22;
+
+pub(super) async fn run(listener: TcpListener, tls: Tls, router: Router, counts: Arc<Counts>, limits: Limits) {
+    let places = ClientLimit::new(limits.connections);
+    // Ends all connections when this task is aborted.
+    let mut connections = JoinSet::new();
+    // Of these, in what all listeners count together.
+    let mut counted = 0;
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((stream, from)) => match places.take(from.ip()) {
+                    Some(place) => {
+                        let _ = stream.set_nodelay(true);
+                        let client = (Remote(from.ip()), place);
+                        connections.spawn(serve(stream, client, tls.clone(), router.clone(), limits));
+                    }
+                    None => {
+                        counts.refused.fetch_add(1, Ordering::Relaxed);
+                        if !tls.is_required {
+                            let _ = stream.try_write(&TOO_MANY);
+                        }
+                    }
+                },
+                Err(error) => {
+                    // Out of file descriptors, most likely: a pause lets some be closed.
+                    tracing::warn!(%error, "the HTTP API could not accept a connection");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            },
+            Some(_) = connections.join_next() => {}
+        }
+        let open = connections.len();
+        counts.open.fetch_add(open, Ordering::Relaxed);
+        counts.open.fetch_sub(std::mem::replace(&mut counted, open), Ordering::Relaxed);
+    }
+}
+
+async fn serve(stream: TcpStream, (remote, _place): (Remote, Permit), tls: Tls, router: Router, limits: Limits) {
+    let mut first = [0];
+    let Ok(Ok(1)) = timeout(limits.head_within, stream.peek(&mut first)).await else { return };
+    if first != [HANDSHAKE] && !tls.is_required {
+        connection(stream, remote, router, limits).await;
+    } else if let Ok(Ok(stream)) = timeout(limits.head_within, tls.acceptor.accept(stream)).await {
+        connection(stream, remote, router, limits).await;
+    }
+}
+
+/// Who is at the other end of the connection; stands among a request's extensions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Remote(pub IpAddr);
+
+async fn connection<S>(stream: S, remote: Remote, router: Router, limits: Limits)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(remote);
+        router.call(request)
+    });
+    let io = TokioIo::new(Unstalled::new(stream, limits.stall));
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(BUFFER);
+    if let Err(error) = builder.serve_connection(io, service).await {
+        tracing::debug!(%error, "an HTTP connection ended early");
+    }
+}
+
+/// A connection that fails once its client has been slower than [`Limits::stall`] allows.
+struct Unstalled<S> {
+    stream: S,
+    limit: Duration,
+    /// While there is more than the client takes at once.
+    stalled: Option<Pin<Box<Sleep>>>,
+    /// Bytes since then.
+    taken: usize,
+}
+
+impl<S> Unstalled<S> {
+    const fn new(stream: S, limit: Duration) -> Self {
+        Self { stream, limit, stalled: None, taken: 0 }
+    }
+
+    /// `taken`: how many bytes it took of those that there were.
+    fn watch<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: Poll<std::io::Result<T>>,
+        taken: impl FnOnce(&T) -> (usize, usize),
+    ) -> Poll<std::io::Result<T>> {
+        if let Poll::Ready(done) = &poll {
+            let (taken, of) = done.as_ref().map_or((0, 0), taken);
+            self.taken += taken;
+            if taken == of || self.taken >= ENOUGH {
+                (self.stalled, self.taken) = (None, 0);
+                return poll;
+            }
+        }
+        let limit = self.limit;
+        let stalled = self.stalled.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
+        match stalled.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(std::io::ErrorKind::TimedOut.into())),
+            Poll::Pending => poll,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Unstalled<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Unstalled<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<std::io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.watch(cx, poll, |taken| (*taken, buf.len()))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[std::io::IoSlice<'_>],
+    ) -> Poll<std::io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.watch(cx, poll, |taken| (*taken, bufs.iter().map(|buf| buf.len()).sum()))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        // Where there is TLS, the end of an answer waits here.
+        let poll = Pin::new(&mut self.stream).poll_flush(cx);
+        self.watch(cx, poll, |()| (0, 0))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+figures! {
+    FIGURES;
+    gauge OPEN = "mtxfleet_http_connections", "Open connections to the HTTP API.";
+    counter REFUSED = "mtxfleet_http_connections_refused_total",
+        "Connections to the HTTP API refused, there being too many, in all or from one address.";
+    gauge CLIENTS = "mtxfleet_event_clients", "Clients of `/v1/events`.";
+    counter SLOW = "mtxfleet_event_clients_dropped_total", "Clients of `/v1/events` dropped for being too slow.";
+    counter PUBLISHED = "mtxfleet_events_total", "Events handed to `/v1/events`.";
+}
+pub(super) fn collector(counts: Arc<Counts>, feed: EventFeed) -> Collector {
+    Box::new(move || {
+        vec![
+            OPEN.sample(counts.open.load(Ordering::Relaxed) as f64),
+            REFUSED.sample(counts.refused.load(Ordering::Relaxed) as f64),
+            CLIENTS.sample(feed.clients() as f64),
+            SLOW.sample(feed.dropped() as f64),
+            PUBLISHED.sample(feed.published() as f64),
+        ]
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn whoever_takes_an_answer_byte_by_byte_is_dropped_and_whoever_has_a_slow_line_is_not() {
+        for (at_once, arrives) in [(1, false), (ENOUGH, true)] {
+            let (server, mut client) = tokio::io::duplex(1024);
+            let reading = tokio::spawn(async move {
+                let mut taken = vec![0; at_once];
+                while client.read_exact(&mut taken).await.is_ok() {
+                    tokio::time::sleep(Duration::from_secs(14)).await;
+                }
+            });
+            let mut server = Unstalled::new(server, Limits::default().stall);
+            let answered = server.write_all(&vec![0; 4 * ENOUGH]).await;
+            assert_eq!(answered.is_ok(), arrives, "{at_once} bytes every 14 s: {answered:?}");
+            drop(server);
+            reading.await.expect("no panic");
+        }
+    }
+}

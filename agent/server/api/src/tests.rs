@@ -1,0 +1,688 @@
+//! The API as clients see it, over real sockets but where only time matters.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use mtxfleet_config_reader::section;
+use mtxfleet_mediamtx::Credentials;
+use mtxfleet_sys::agent_login::AgentLogin;
+use mtxfleet_sys::tls::install_crypto;
+use mtxfleet_wire::{
+    DrainId, EventId, EventKind, FleetEvent, LegId, NodeFacts, Role, SCHEMA, StitchCounters, StreamName, WorkerId,
+    WorkerRecord,
+};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::budget::Budget;
+use super::example::{decision, full_snapshot, node, settings_handle};
+use super::feed::{Listener, Replay};
+use super::once::{Answers, OfFile};
+use super::serve::Limits;
+use super::*;
+use crate::workers::WorkerRecords;
+
+mod backfill;
+mod document;
+mod events;
+mod logins;
+mod page;
+mod recordings;
+mod slow_clients;
+mod through_tls;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+struct Api {
+    server: HttpServer,
+    snapshot: watch::Sender<Arc<Snapshot>>,
+    requests: mpsc::Receiver<HttpRequest>,
+    feed: EventFeed,
+    client: reqwest::Client,
+}
+
+fn drain_view() -> DrainView {
+    DrainView {
+        drain: DrainId::new("drain-1").expect("id"),
+        node: node(),
+        started: UnixMillis(1),
+        phase: Some(mtxfleet_wire::Phase::WorkerMigration),
+        seconds_in_phase: 1.5,
+        seconds_left: 28.5,
+        waiting_for: vec!["worker anpr-1 to leave".to_owned()],
+        phases: Vec::new(),
+        legs: Vec::new(),
+        cameras: Vec::new(),
+        viewers: 2,
+        outlook: None,
+        record: None,
+    }
+}
+
+fn event(number: usize) -> FleetEvent {
+    FleetEvent {
+        schema: SCHEMA,
+        id: EventId::new(format!("e{number}")).expect("id"),
+        at: UnixMillis(1),
+        node: node(),
+        what: EventKind::NodeSuspected,
+    }
+}
+
+/// Somebody on this machine who wants all events.
+fn here(replay: Replay) -> Listener {
+    Listener { from: [127, 0, 0, 1].into(), replay, workers: None }
+}
+
+fn no_playback() -> PlaybackSettings {
+    let credentials = Credentials { user: "fleet".to_owned(), password: "secret".to_owned() };
+    PlaybackSettings {
+        server: None,
+        folder: None,
+        archive: None,
+        credentials,
+        agent_login: AgentLogin {
+            token: "agent".to_owned(),
+            before: watch::Sender::new(Some("worker".to_owned())),
+            certificates: Vec::new(),
+        },
+        fetched: Arc::default(),
+    }
+}
+
+fn keys() -> Keys {
+    let one = |token: &str| vec![token.to_owned()];
+    Keys { operators: one("secret"), workers: one("worker"), agents: one("agent"), ..Keys::default() }
+}
+
+fn tokens() -> HttpSettings {
+    let (reloads, _) = mpsc::channel(1);
+    let listen = ([127, 0, 0, 1], 0).into();
+    let record = PathBuf::from("/nowhere");
+    let settings = settings_handle();
+    let identity = mtxfleet_tls::Identity::of(&[1; 32]);
+    HttpSettings {
+        listen,
+        identity,
+        tls: None,
+        keys: keys(),
+        playback: no_playback(),
+        workers: None,
+        record,
+        reloads,
+        settings,
+    }
+}
+
+/// Who lets in whom these lines of `[access]` name.
+fn doorman(access: &str) -> Arc<mtxfleet_auth::Doorman> {
+    install_crypto();
+    let read = |root: section::Section<'_>| mtxfleet_auth::settings::access(&root.table("access"), false);
+    let access = section::read(access, "agent.toml", read).expect("good");
+    Arc::new(mtxfleet_auth::Doorman::new(access.as_ref(), Vec::new()).expect("made"))
+}
+
+/// What a router answers by, without a server.
+fn app(snapshot: watch::Receiver<Arc<Snapshot>>, requests: mpsc::Sender<HttpRequest>) -> routes::App {
+    let auth = Arc::new(auth::Auth::new(keys()));
+    install_crypto();
+    let workers = WorkerRecords::new(None, snapshot.clone(), Arc::clone(&auth), reqwest::Client::new());
+    let budget = Budget::new(Limits::default().answers);
+    routes::App {
+        snapshot,
+        requests,
+        reloads: mpsc::channel(1).0,
+        feed: EventFeed::default(),
+        metrics: Arc::default(),
+        workers,
+        auth,
+        recordings: super::recordings::Recordings::new(no_playback(), budget.clone()),
+        record: Arc::new(OfFile::new(PathBuf::from("/nowhere"), budget.clone())),
+        live: Arc::new(super::page::live::Live::new(super::Days::default(), budget.clone())),
+        answers: Answers::new(budget),
+        settings: crate::example::settings_handle(),
+    }
+}
+
+async fn api_with(settings: HttpSettings, limits: Limits) -> Api {
+    install_crypto();
+    let (snapshot, shown) = watch::channel(Arc::new(Snapshot::starting("test", &node(), UnixMillis(1))));
+    let (orders, requests) = mpsc::channel(4);
+    let feed = EventFeed::default();
+    let metrics = Arc::new(Metrics::default());
+    let server = HttpServer::start_with(settings, shown, orders, feed.clone(), metrics, limits).await.expect("listens");
+    Api { server, snapshot, requests, feed, client: reqwest::Client::new() }
+}
+
+async fn api() -> Api {
+    api_with(tokens(), Limits::default()).await
+}
+
+impl Api {
+    fn url(&self, path: &str) -> String {
+        format!("http://{}{path}", self.server.address())
+    }
+
+    async fn get(&self, path: &str) -> (u16, String) {
+        let response = self.client.get(self.url(path)).send().await.expect("an answer");
+        (response.status().as_u16(), response.text().await.expect("a body"))
+    }
+
+    async fn send(&self, method: reqwest::Method, path: &str, token: Option<&str>, body: &str) -> (u16, Value) {
+        let mut request = self.client.request(method, self.url(path)).body(body.to_owned());
+        if let Some(token) = token {
+            request = request.bearer_auth(token);
+        }
+        let response = request.send().await.expect("an answer");
+        (response.status().as_u16(), response.json().await.expect("JSON"))
+    }
+}
+
+#[tokio::test]
+async fn any_agent_knows_what_workers_told_the_others_whether_there_is_a_redis_or_not() {
+    let (told, other) = (api().await, api().await);
+    let counters = StitchCounters { frames: 7, ..StitchCounters::default() };
+    let record = |stream: &str, updated| WorkerRecord {
+        worker: WorkerId::new("w1").expect("id"),
+        stream: StreamName::new(stream).expect("name"),
+        counters,
+        legs: 1,
+        last_pause_ms: None,
+        backlog_ms: None,
+        updated: UnixMillis(updated),
+    };
+    let body = |records: &[WorkerRecord]| serde_json::json!({ "records": records }).to_string();
+    let tell = async |api: &Api, token, records: &[WorkerRecord]| {
+        api.send(reqwest::Method::POST, "/v1/worker-records", token, &body(records)).await.0
+    };
+    assert_eq!(tell(&told, None, &[record("cam1", 1)]).await, 401);
+    assert_eq!(tell(&told, Some("worker"), &[record("cam1", 2), record("cam2", 2)]).await, 202);
+    // It lost that agent, and tells another one.
+    assert_eq!(tell(&other, Some("worker"), &[record("cam1", 3)]).await, 202);
+    let read = async || -> mtxfleet_wire::WorkersView {
+        let (status, body) = other.get("/v1/workers").await;
+        assert_eq!(status, 200, "{body}");
+        serde_json::from_str(&body).expect("a view")
+    };
+    let mut snapshot = full_snapshot();
+    let mut member = snapshot.node.clone();
+    member.node = NodeId::new("d2").expect("id");
+    member.facts.as_mut().expect("set").http = told.url("");
+    snapshot.fleet.members = vec![snapshot.node.clone(), member.clone()];
+    other.snapshot.send_replace(Arc::new(snapshot.clone()));
+    let view = read().await;
+    assert_eq!((view.workers, view.whole), (vec![record("cam1", 3), record("cam2", 2)], true));
+    // One that does not answer may know of more.
+    member.facts.as_mut().expect("set").http = "http://127.0.0.1:1".to_owned();
+    snapshot.fleet.members[1] = member;
+    other.snapshot.send_replace(Arc::new(snapshot));
+    let asked_anew = async {
+        loop {
+            let view = read().await;
+            if !view.whole {
+                return view.workers;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let workers = tokio::time::timeout(LIMIT, asked_anew).await.expect("within a second");
+    assert_eq!(workers, [record("cam1", 3)]);
+}
+
+#[tokio::test]
+async fn workers_figures_are_503_while_redis_cannot_be_read_and_no_agent_has_any() {
+    let registry = mtxfleet_registry::RegistrySettings {
+        // Nothing listens there.
+        url: "redis://127.0.0.1:1".to_owned(),
+        authority: None,
+        cluster: mtxfleet_wire::ClusterName::new("test").expect("name"),
+        timeout: Duration::from_millis(300),
+        event_log_length: 1,
+        wait_replicas: 0,
+        cameras: false,
+    };
+    let (registry, _events) = mtxfleet_registry::Registry::start(registry).expect("starts");
+    let workers = Some(registry.worker_records());
+    let (status, body) =
+        api_with(HttpSettings { workers, ..tokens() }, Limits::default()).await.get("/v1/workers").await;
+    assert!(status == 503 && body.contains("Redis, which cannot be read now"), "{status} {body}");
+}
+
+/// Answers one order.
+async fn answer(requests: &mut mpsc::Receiver<HttpRequest>, with: Result<DrainView, DrainRefusal>) -> DrainOrder {
+    match requests.recv().await.expect("an order") {
+        HttpRequest::Drain { order, answer } => {
+            answer.send(with).expect("somebody waits");
+            order
+        }
+        HttpRequest::Undrain { answer } => {
+            answer.send(with).expect("somebody waits");
+            DrainOrder::default()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn reads_show_the_newest_snapshot() {
+    let api = api().await;
+    assert_eq!(api.get("/livez").await, (200, "ok\n".to_owned()));
+    let (status, body) = api.get("/readyz").await;
+    assert_eq!(status, 503);
+    assert!(body.contains("the agent is starting"), "{body}");
+    assert_eq!(api.get("/v1/drain").await.0, 404);
+
+    let mut snapshot = full_snapshot();
+    snapshot.drain = Some(drain_view());
+    api.snapshot.send_replace(Arc::new(snapshot.clone()));
+    assert_eq!(api.get("/readyz").await.0, 200);
+    let read = async |path: &str| serde_json::from_str::<Value>(&api.get(path).await.1).expect("JSON");
+    assert_eq!(read("/v1/node").await, serde_json::to_value(&snapshot.node).expect("JSON"));
+    assert_eq!(read("/v1/fleet").await, serde_json::to_value(&snapshot.fleet).expect("JSON"));
+    assert_eq!(read("/v1/streams").await, serde_json::to_value(snapshot.stream_views()).expect("JSON"));
+    assert_eq!(read("/v1/drain").await, serde_json::to_value(drain_view()).expect("JSON"));
+}
+
+#[tokio::test]
+async fn a_process_whose_event_loop_ended_is_not_alive() {
+    let Api { server, client, requests, snapshot: _snapshot, .. } = api().await;
+    drop(requests);
+    let response = client.get(format!("http://{}/livez", server.address())).send().await.expect("an answer");
+    assert_eq!(response.status().as_u16(), 503);
+}
+
+#[tokio::test]
+async fn nothing_is_changed_without_the_right_token() {
+    use reqwest::Method;
+    let mut without = tokens();
+    without.keys = Keys { operators: vec![String::new()], agents: keys().agents, ..Keys::default() };
+    let open = api_with(without, Limits::default()).await;
+    for (method, path) in
+        [(Method::POST, "/v1/drain"), (Method::DELETE, "/v1/drain"), (Method::POST, "/v1/worker-reports")]
+    {
+        for token in [None, Some(""), Some("x")] {
+            let (status, body) = open.send(method.clone(), path, token, "{}").await;
+            assert_eq!(status, 403);
+            let text = body["error"].as_str().expect("text");
+            assert!(
+                text.contains("set `worker_token`") || text.contains("set `token` or `token_file` in section [http]"),
+                "{text}"
+            );
+        }
+    }
+    let mut api = api().await;
+    for token in [None, Some(""), Some("secre"), Some("secret2"), Some("worker"), Some("agent")] {
+        for method in [Method::POST, Method::DELETE] {
+            assert_eq!(api.send(method, "/v1/drain", token, "").await.0, 401, "{token:?}");
+        }
+    }
+    assert_eq!(api.send(Method::POST, "/v1/worker-reports", Some("wrong"), "{}").await.0, 401);
+    assert!(api.requests.try_recv().is_err(), "an order without a token came through");
+}
+
+#[tokio::test]
+async fn pauses_and_protection_need_a_token_and_are_answered() {
+    use mtxfleet_wire::Control;
+    use reqwest::Method;
+    let mut api = api().await;
+    let order = r#"{"role":"distribution","why":"load test"}"#;
+    for (method, path) in [(Method::POST, "/v1/pause"), (Method::POST, "/v1/resume"), (Method::DELETE, "/v1/protect")] {
+        assert_eq!(api.send(method.clone(), path, None, order).await.0, 401, "{path}");
+        assert_eq!(api.send(method, path, Some("worker"), order).await.0, 401, "{path}");
+    }
+    let (status, body) = api.send(Method::POST, "/v1/pause", Some("secret"), r#"{"role":"relay"}"#).await;
+    assert!(status == 400 && body["error"].as_str().is_some_and(|text| text.contains("relay")), "{body}");
+
+    let taken = async |requests: &mut mpsc::Receiver<HttpRequest>| match requests.recv().await.expect("an order") {
+        HttpRequest::Control { order, paused, answer } => {
+            let why = order.why.clone();
+            let (role, at) = (order.role, UnixMillis(9));
+            let control = Control { role, paused, version: 3, by: node(), why, at, renewal: None };
+            answer.send(control).expect("somebody waits");
+        }
+        HttpRequest::Protect { protected, answer } => {
+            assert!(protected);
+            answer.send(Snapshot::starting("test", &node(), UnixMillis(1)).node).expect("somebody waits");
+        }
+        other => panic!("{other:?}"),
+    };
+    let url = api.url("/v1/pause");
+    let pause = api.client.post(url).bearer_auth("secret").body(order).send();
+    let (response, ()) = tokio::join!(pause, taken(&mut api.requests));
+    let control: Control = response.expect("an answer").json().await.expect("a control");
+    assert_eq!((control.paused, control.version, control.why.as_str()), (true, 3, "load test"));
+    let url = api.url("/v1/protect");
+    let protect = api.client.post(url).bearer_auth("secret").send();
+    let (response, ()) = tokio::join!(protect, taken(&mut api.requests));
+    assert_eq!(response.expect("an answer").status().as_u16(), 200);
+}
+
+#[tokio::test]
+async fn a_new_image_is_ordered_only_where_machines_say_theirs() {
+    let api = api().await;
+    let order = r#"{"role":"distribution","image":"ami-2"}"#;
+    for (instance, why) in [(None, "no cloud has launched"), (Some("i-1"), "leave the image out")] {
+        let mut snapshot = full_snapshot();
+        let mut machine = snapshot.node.clone();
+        let instance = instance.map(|id| mtxfleet_wire::InstanceId::new(id).expect("valid"));
+        machine.facts.as_mut().expect("it has some").instance = instance;
+        snapshot.fleet.members = vec![machine];
+        api.snapshot.send_replace(Arc::new(snapshot));
+        let (status, body) = api.send(reqwest::Method::POST, "/v1/renew", Some("secret"), order).await;
+        assert!(status == 409 && body["error"].as_str().is_some_and(|text| text.contains(why)), "{body}");
+    }
+}
+
+#[tokio::test]
+async fn decisions_are_shown_by_role_and_as_many_as_asked_for() {
+    let api = api().await;
+    let mut snapshot = Snapshot::starting("test", &node(), UnixMillis(1));
+    snapshot.decisions = (1..=4).map(|n| decision(Role::Distribution, n)).collect();
+    snapshot.decisions.push(decision(Role::Ingestion, 5));
+    api.snapshot.send_replace(Arc::new(snapshot));
+    let numbers = async |path: &str| -> Vec<u64> {
+        let (status, text) = api.get(path).await;
+        assert_eq!(status, 200, "{text}");
+        let views: Vec<mtxfleet_wire::DecisionView> = serde_json::from_str(&text).expect("decisions");
+        views.iter().map(|view| view.number).collect()
+    };
+    assert_eq!(numbers("/v1/decisions").await, [1, 2, 3, 4, 5]);
+    assert_eq!(numbers("/v1/decisions?role=distribution&last=2").await, [3, 4]);
+    assert_eq!(numbers("/v1/decisions?role=ingestion&last=2").await, [5]);
+    assert_eq!(numbers("/v1/decisions?last=0").await, [] as [u64; 0]);
+    for wrong in ["role=relay", "last=-1", "rule=load"] {
+        let (status, text) = api.get(&format!("/v1/decisions?{wrong}")).await;
+        assert!(status == 400 && text.contains("role"), "{wrong}: {status} {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_drain_is_ordered_answered_and_refused() {
+    use reqwest::Method;
+    let Api { server: _server, client, mut requests, snapshot: _snapshot, .. } = api().await;
+    let url = format!("http://{}/v1/drain", _server.address());
+    let post = |body: &'static str| client.request(Method::POST, &url).bearer_auth("secret").body(body).send();
+
+    let (response, order) =
+        tokio::join!(post(r#"{"force":true,"keep":true,"reason":"upgrade"}"#), answer(&mut requests, Ok(drain_view())));
+    let ordered = DrainOrder { force: true, keep: true, reason: "upgrade".to_owned(), ..DrainOrder::default() };
+    assert_eq!(order, ordered);
+    let response = response.expect("an answer");
+    assert_eq!(response.status().as_u16(), 202);
+    assert_eq!(response.json::<DrainView>().await.expect("a view"), drain_view());
+
+    let refusal = DrainRefusal::BelowMinimum { role: Role::Distribution, serving: 1, minimum: 2 };
+    let (response, order) = tokio::join!(post(""), answer(&mut requests, Err(refusal.clone())));
+    assert_eq!(order, DrainOrder::default());
+    let response = response.expect("an answer");
+    assert_eq!(response.status().as_u16(), 409);
+    let body: Value = response.json().await.expect("JSON");
+    assert_eq!(body["error"], refusal.to_string());
+    assert_eq!(body["refused"], "below_minimum");
+    assert_eq!(serde_json::from_value::<DrainRefusal>(body).expect("a refusal"), refusal);
+
+    let (response, order) = tokio::join!(post(r#"{"dry_run":true}"#), answer(&mut requests, Ok(drain_view())));
+    assert!(order.dry_run);
+    assert_eq!(response.expect("an answer").status().as_u16(), 200, "nothing was begun");
+
+    let undrain = client.request(Method::DELETE, &url).bearer_auth("secret").send();
+    let (response, _) = tokio::join!(undrain, answer(&mut requests, Err(DrainRefusal::NotDraining)));
+    assert_eq!(response.expect("an answer").status().as_u16(), 409);
+}
+
+#[tokio::test]
+async fn a_worker_reports_with_any_token_and_who_came_is_counted() {
+    use reqwest::Method;
+    let mut api = api().await;
+    let report = WorkerReport::Acknowledged {
+        drain: DrainId::new("d").expect("id"),
+        worker: WorkerId::new("w").expect("id"),
+        leg: LegId::new("l").expect("id"),
+        counters: Some(mtxfleet_wire::StitchCounters { frames: 90, ..Default::default() }),
+    };
+    // Some programs know no whole numbers.
+    let body = serde_json::to_string(&report).expect("JSON").replace("90", "90.0");
+    for token in ["worker", "secret", "agent"] {
+        assert_eq!(api.send(Method::POST, "/v1/worker-reports", Some(token), &body).await.0, 202);
+        let Some(HttpRequest::WorkerReport(came)) = api.requests.recv().await else { panic!("no report") };
+        assert_eq!(came, report);
+    }
+    assert_eq!(api.send(Method::POST, "/v1/drain", Some("worker"), "").await.0, 401);
+    let (_, figures) = api.get("/metrics").await;
+    for (answer, by, door) in
+        [("allowed", "worker", "reports"), ("allowed", "operator", "reports"), ("refused", "worker", "orders")]
+    {
+        let line = format!("mtxfleet_http_logins_total{{door=\"{door}\",as=\"{by}\",answer=\"{answer}\"}} 1");
+        assert!(figures.contains(&line), "{line} is not in:\n{figures}");
+    }
+}
+
+#[tokio::test]
+async fn bad_requests_get_an_error_that_says_what_is_wrong() {
+    use reqwest::Method;
+    let mut api = api().await;
+    let long = "x".repeat(65 * 1024);
+    let cases = [
+        (Method::POST, "/v1/drain", r#"{"forec":true}"#, 400, "unknown field `forec`"),
+        (Method::POST, "/v1/drain", r#"{"force":"yes"}"#, 400, "expected a boolean"),
+        (Method::POST, "/v1/drain", "{", 400, "EOF"),
+        (Method::POST, "/v1/drain", long.as_str(), 413, "64 KiB"),
+        (Method::POST, "/v1/worker-reports", "[]", 400, "expected"),
+        (Method::PUT, "/v1/drain", "", 405, "does not take PUT"),
+        (Method::DELETE, "/v1/node", "", 405, "does not take DELETE"),
+        (Method::GET, "/v2/node", "", 404, "/v1/node"),
+        (Method::GET, "/v1/events?replay=many", "", 400, "replay"),
+    ];
+    for (method, path, body, wanted, says) in cases {
+        let (status, answer) = api.send(method.clone(), path, Some("secret"), body).await;
+        assert_eq!(status, wanted, "{method} {path}");
+        assert!(answer["error"].as_str().is_some_and(|text| text.contains(says)), "{method} {path}: {answer}");
+    }
+    assert!(api.requests.try_recv().is_err(), "a bad order came through");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_order_that_nobody_answers_ends_in_time() {
+    use hyper::service::Service;
+    let (_snapshot, shown) = watch::channel(Arc::new(full_snapshot()));
+    let (orders, requests) = mpsc::channel(1);
+    let service = hyper_util::service::TowerToHyperService::new(routes::router(app(shown, orders)));
+    let request = || {
+        let request = axum::http::Request::post("/v1/drain").header("authorization", "bearer secret");
+        request.body(axum::body::Body::empty()).expect("a request")
+    };
+    let began = tokio::time::Instant::now();
+    let response = service.call(request()).await.expect("an answer");
+    assert_eq!(response.status().as_u16(), 503);
+    assert!(began.elapsed() >= Duration::from_secs(5) && began.elapsed() < Duration::from_secs(6));
+    // The first order is still in the queue, which holds one: the second is refused at once.
+    let began = tokio::time::Instant::now();
+    assert_eq!(service.call(request()).await.expect("an answer").status().as_u16(), 503);
+    assert!(began.elapsed() < Duration::from_secs(1));
+    drop(requests);
+}
+
+/// The ids of the next `count` events of an SSE response.
+async fn ids(response: reqwest::Response, count: usize) -> Vec<String> {
+    let mut text = String::new();
+    let mut chunks = response.bytes_stream();
+    let read = async {
+        while text.matches("\ndata: ").count() < count || !text.ends_with("\n\n") {
+            text += std::str::from_utf8(&chunks.next().await.expect("goes on").expect("bytes")).expect("UTF-8");
+        }
+    };
+    tokio::time::timeout(LIMIT, read).await.expect("the events come in time");
+    text.lines().filter_map(|line| line.strip_prefix("id: ")).map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn events_come_live_and_those_missed_come_again() {
+    let api = api().await;
+    for number in 0..300 {
+        api.feed.publish(&event(number));
+    }
+    let open = |query: &str, last: Option<&'static str>| {
+        let request = api.client.get(api.url(&format!("/v1/events{query}")));
+        last.into_iter().fold(request, |request, id| request.header("last-event-id", id)).send()
+    };
+    let response = open("?replay=2", None).await.expect("an answer");
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    api.feed.publish(&event(300));
+    assert_eq!(ids(response, 3).await, ["e298", "e299", "e300"]);
+    let response = open("", Some("e297")).await.expect("an answer");
+    assert_eq!(ids(response, 3).await, ["e298", "e299", "e300"]);
+    // Last seen before the oldest that is kept, or never: all that is kept.
+    for last in [Some("e1"), None] {
+        let all = ids(open("", last).await.expect("an answer"), 256).await;
+        assert_eq!((all.len(), all[0].as_str(), all[255].as_str()), (256, "e45", "e300"));
+    }
+}
+
+#[tokio::test]
+async fn an_event_is_named_and_carries_the_same_json_as_elsewhere() {
+    let feed = EventFeed::default();
+    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    feed.publish(&event(7));
+    let _opening = stream.next().await;
+    let frame = stream.next().await.expect("goes on").expect("no error");
+    let text = std::str::from_utf8(&frame).expect("UTF-8");
+    let data = text.strip_prefix("id: e7\nevent: node.suspected\ndata: ").expect(text).trim_end();
+    assert_eq!(serde_json::from_str::<FleetEvent>(data).expect("an event"), event(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quiet_stream_is_kept_alive() {
+    let feed = EventFeed::default();
+    let mut stream = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    let _opening = stream.next().await;
+    let began = tokio::time::Instant::now();
+    for _ in 0..3 {
+        assert_eq!(stream.next().await.expect("goes on").expect("no error"), ": keep-alive\n\n");
+    }
+    assert_eq!(began.elapsed().as_secs(), 30);
+}
+
+#[tokio::test]
+async fn a_client_too_slow_is_dropped_and_too_many_are_refused() {
+    let feed = EventFeed::default();
+    let mut slow = Box::pin(feed.subscribe(here(Replay::Last(0))).expect("a place"));
+    for number in 0..300 {
+        feed.publish(&event(number));
+    }
+    let _opening = slow.next().await;
+    assert!(slow.next().await.is_none(), "a client that is 300 events behind goes on");
+    assert_eq!(feed.dropped(), 1);
+    drop(slow);
+    let clients: Vec<_> = std::iter::from_fn(|| feed.subscribe(here(Replay::Last(0)))).take(2_000).collect();
+    assert_eq!(clients.len(), 1_024);
+    drop(clients);
+    assert!(feed.subscribe(here(Replay::Last(0))).is_some(), "places of clients that left are not given again");
+}
+
+/// All that the server sends until it closes.
+async fn until_closed(stream: &mut TcpStream) -> String {
+    let mut text = Vec::new();
+    let read = tokio::time::timeout(LIMIT, stream.read_to_end(&mut text)).await;
+    // A reset is a close too.
+    let _ = read.expect("the server closes in time");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[tokio::test]
+async fn connections_are_bounded_in_number_and_in_time() {
+    let limits = Limits { connections: 2, head_within: Duration::from_secs(2), ..Limits::default() };
+    let api = api_with(tokens(), limits).await;
+    let connect = || TcpStream::connect(api.server.address());
+    let mut idle = connect().await.expect("connects");
+    let mut slow = connect().await.expect("connects");
+    slow.write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\nX-Slow: ").await.expect("sent");
+    let mut third = connect().await.expect("connects");
+    let refused = until_closed(&mut third).await;
+    assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
+    let (head, body) = refused.split_once("\r\n\r\n").expect("a head and a body");
+    assert!(head.contains(&format!("content-length: {}", body.len())), "{refused}");
+    serde_json::from_str::<Value>(body).expect("JSON");
+
+    // Neither of the two ever finishes a request: both lose their place.
+    until_closed(&mut idle).await;
+    until_closed(&mut slow).await;
+    assert_eq!(api.get("/livez").await.0, 200);
+    let (_, figures) = api.get("/metrics").await;
+    assert!(figures.contains("\nmtxfleet_http_connections_refused_total 1\n"), "{figures}");
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_its_answer_is_dropped() {
+    let limits = Limits { connections: 1, stall: Duration::from_millis(300), ..Limits::default() };
+    let api = api_with(tokens(), limits).await;
+    let mut snapshot = full_snapshot();
+    let stream = snapshot.streams[0].1[0].clone();
+    snapshot.streams = vec![(node(), vec![stream; 200_000].into())];
+    api.snapshot.send_replace(Arc::new(snapshot));
+    let mut slow = TcpStream::connect(api.server.address()).await.expect("connects");
+    slow.write_all(b"GET /v1/streams HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("sent");
+    // Its place, the only one, is free again though it still holds the connection.
+    let free = async {
+        while api.client.get(api.url("/livez")).send().await.map_or(true, |r| r.status().as_u16() != 200) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(6 * LIMIT, free).await.expect("the slow client loses its place");
+    drop(slow);
+}
+
+#[tokio::test]
+async fn garbage_instead_of_http_ends_that_connection_only() {
+    let api = api().await;
+    for garbage in
+        [&b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc"[..], b"DESCRIBE rtsp://x RTSP/1.0\r\n\r\n", &[b'A'; 100_000]]
+    {
+        let mut stream = TcpStream::connect(api.server.address()).await.expect("connects");
+        let _ = stream.write_all(garbage).await;
+        until_closed(&mut stream).await;
+    }
+    assert_eq!(api.get("/livez").await.0, 200);
+}
+
+#[tokio::test]
+async fn metrics_are_in_base_units_and_leave_out_what_is_unknown() {
+    let api = api().await;
+    let (_, starting) = api.get("/metrics").await;
+    assert!(!starting.contains("mtxfleet_cpu_ratio"), "an unknown figure is shown: {starting}");
+    api.snapshot.send_replace(Arc::new(full_snapshot()));
+    let (status, text) = api.get("/metrics").await;
+    assert_eq!(status, 200);
+    for line in [
+        "# TYPE mtxfleet_outbound_bytes_per_second gauge",
+        "mtxfleet_outbound_bytes_per_second 10000",
+        "mtxfleet_cpu_ratio 0.5",
+        "mtxfleet_node_state{state=\"active\"} 0",
+        "mtxfleet_node_state{state=\"draining\"} 1",
+        "mtxfleet_members{liveness=\"alive\",role=\"distribution\"} 1",
+        "mtxfleet_node_info{cluster=\"test\",node=\"d1\",role=\"distribution\",zone=\"a\\\"b\"} 1",
+        "mtxfleet_start_time_seconds 1.5",
+    ] {
+        let sorted = |line: &str| {
+            let mut characters: Vec<char> = line.chars().collect();
+            characters.sort_unstable();
+            characters
+        };
+        // Labels may come in any order.
+        assert!(text.lines().any(|have| have == line || sorted(have) == sorted(line)), "{line} is not in {text}");
+    }
+}
+
+#[test]
+fn a_stream_that_two_distribution_nodes_pull_counts_twice_and_its_owners_copy_not() {
+    let mut snapshot = full_snapshot();
+    let (streams, puller) = (Arc::clone(&snapshot.streams[0].1), snapshot.node.clone());
+    let owner = MemberView { facts: Some(NodeFacts::of(Role::Ingestion)), ..puller.clone() };
+    for (name, member) in [("d2", puller), ("i1", owner)] {
+        let node = NodeId::new(name).expect("id");
+        snapshot.fleet.members.push(MemberView { node: node.clone(), ..member });
+        snapshot.streams.push((node, Arc::clone(&streams)));
+    }
+    let text = Metrics::default().render(&snapshot);
+    assert!(text.lines().any(|line| line == "mtxfleet_pull_amplification 2"), "{text}");
+}

@@ -1,0 +1,45 @@
+//! An agent that has just started asks others, over the same API, what they saw before.
+
+use mtxfleet_node::health::availability::Record;
+use mtxfleet_state_dir::availability_file::AvailabilityFile;
+use mtxfleet_state_dir::state_dir::{StateDir, Writer};
+
+use super::*;
+use crate::backfill::from_others;
+
+#[tokio::test]
+async fn the_oldest_that_have_a_record_are_asked_for_it_and_no_more_than_needed() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut snapshot = full_snapshot();
+    let mut agents = Vec::new();
+    for started in 1..=6 {
+        let dir = folder.path().join(started.to_string());
+        let writer = Writer { node: node(), instance: None };
+        let mut file = AvailabilityFile::new(&StateDir::open(&dir, writer).expect("made"));
+        // The second has written none yet.
+        if started != 2 {
+            let record = Record { version: 1, at: UnixMillis(started), kept: Vec::new() };
+            file.flush(record, LIMIT).await;
+        }
+        let agent = api_with(HttpSettings { record: file.path, ..tokens() }, Limits::default()).await;
+        let mut member = snapshot.node.clone();
+        // In no order.
+        member.node = NodeId::new(format!("n{}", started * 5 % 7)).expect("valid");
+        let facts = member.facts.as_mut().expect("said");
+        // The third is of a release before there was such an address.
+        let address = if started == 3 { agent.url("/before") } else { agent.url("") };
+        (facts.started, facts.http) = (UnixMillis(started), address);
+        snapshot.fleet.members.push(member);
+        agents.push(agent);
+    }
+    snapshot.fleet.members.sort_by(|one, other| one.node.cmp(&other.node));
+    let (_shown, snapshots) = watch::channel(Arc::new(snapshot));
+    let (learned, mut records) = mpsc::channel(8);
+    let asked = from_others(reqwest::Client::new(), snapshots, learned);
+    tokio::time::timeout(3 * LIMIT, asked).await.expect("in time");
+    let mut came = Vec::new();
+    while let Some(record) = records.recv().await {
+        came.push(record.at.0);
+    }
+    assert_eq!(came, [1, 4, 5]);
+}

@@ -1,0 +1,299 @@
+//! Recordings through the agents, with a playback server of our own behind them.
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use mtxfleet_wire::RecordingsView;
+use std::collections::HashMap;
+
+use super::*;
+
+mod archived;
+
+const MP4: &[u8] = b"some recording";
+
+/// As MediaMTX's: `GET /list` and `GET /get`, for the fleet's user only.
+async fn playback_server() -> url::Url {
+    let authorised =
+        |headers: &HeaderMap| headers.get("authorization").is_some_and(|value| value == "Basic ZmxlZXQ6c2VjcmV0");
+    let list = move |Query(query): Query<HashMap<String, String>>, headers: HeaderMap| async move {
+        match query["path"].as_str() {
+            _ if !authorised(&headers) => (StatusCode::UNAUTHORIZED, String::new()),
+            "site/cam1" | "site/cam3" => {
+                (StatusCode::OK, r#"[{"start":"2026-11-23T15:22:33.817718012Z","duration":12.5,"url":""}]"#.into())
+            }
+            "broken" => (StatusCode::INTERNAL_SERVER_ERROR, String::new()),
+            "odd" => (StatusCode::OK, "<html>".to_owned()),
+            "never" => (StatusCode::BAD_REQUEST, r#"{"error":"lstat /r/never: no such file or directory"}"#.into()),
+            "refused" => (StatusCode::BAD_REQUEST, r#"{"error":"invalid start"}"#.into()),
+            _ => (StatusCode::NOT_FOUND, String::new()),
+        }
+    };
+    let content = move |Query(query): Query<HashMap<String, String>>, headers: HeaderMap| async move {
+        match query["path"].as_str() {
+            _ if !authorised(&headers) => (StatusCode::UNAUTHORIZED, Vec::new()),
+            "site/cam1" if query["start"] == "2026-11-23T15:22:34Z" && query["duration"] == "2.5" => {
+                (StatusCode::OK, MP4.to_vec())
+            }
+            // It begins where the recording does.
+            "site/cam3" => (StatusCode::OK, MP4.to_vec()),
+            "broken" => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
+            "never" => (StatusCode::BAD_REQUEST, br#"{"error":"lstat /r/never: no such file or directory"}"#.to_vec()),
+            // Taken slowly.
+            "long" => return Response::new(Body::from_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>())),
+            _ => (StatusCode::NOT_FOUND, Vec::new()),
+        }
+        .into_response()
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("bound"));
+    let router = Router::new().route("/list", get(list)).route("/get", get(content));
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    url.parse().expect("a URL")
+}
+
+/// An ingestion node's agent, and a distribution node's that knows it; with a third node that is not there, and one that
+/// is dead.
+async fn two_agents() -> (Api, Api) {
+    let mut with_server = tokens();
+    with_server.playback.server = Some(playback_server().await);
+    let ingestion = api_with(with_server, Limits::default()).await;
+    let without = tokens();
+    // It knows no worker's token: what it shows is an agent's.
+    without.playback.agent_login.before.send_replace(None);
+    let distribution = api_with(without, Limits::default()).await;
+    let mut snapshot = full_snapshot();
+    let member = |node: &str, http: String| {
+        let mut member = snapshot.node.clone();
+        member.node = NodeId::new(node).expect("id");
+        let facts = member.facts.as_mut().expect("set");
+        (facts.role, facts.http) = (Role::Ingestion, http);
+        member
+    };
+    let gone = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("bound");
+    let mut members = vec![member("i1", ingestion.url("")), member("i2", format!("http://{gone}"))];
+    members.push(MemberView { liveness: mtxfleet_wire::Liveness::Dead, ..member("i4", ingestion.url("")) });
+    snapshot.fleet.members = members;
+    distribution.snapshot.send_replace(Arc::new(snapshot));
+    let mut snapshot = full_snapshot();
+    snapshot.node.node = NodeId::new("i1").expect("id");
+    ingestion.snapshot.send_replace(Arc::new(snapshot));
+    (ingestion, distribution)
+}
+
+async fn got(api: &Api, path: &str, token: Option<&str>) -> (u16, Vec<u8>) {
+    let mut request = api.client.get(api.url(path));
+    if let Some(token) = token {
+        request = request.bearer_auth(token);
+    }
+    let response = request.send().await.expect("an answer");
+    (response.status().as_u16(), response.bytes().await.expect("a body").to_vec())
+}
+
+#[tokio::test]
+async fn any_agent_lists_and_gives_the_recordings_of_the_ingestion_nodes() {
+    let (ingestion, distribution) = two_agents().await;
+    let wanted = "/v1/playback/site/cam1?start=2026-11-23T15:22:34Z&duration=2.5&node=i1";
+    for api in [&ingestion, &distribution] {
+        let (status, body) = got(api, "/v1/recordings/site/cam1", Some("worker")).await;
+        assert_eq!(status, 200);
+        let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+        let [span] = &view.spans[..] else { panic!("{view:?}") };
+        assert_eq!((span.node.as_str(), span.start, span.seconds), ("i1", UnixMillis(1_795_447_353_818), 12.5));
+        assert_eq!(got(api, wanted, Some("worker")).await, (200, MP4.to_vec()));
+        // Nobody owns the stream now, and whoever had it then is found all the same.
+        let of_anybody = wanted.trim_end_matches("&node=i1");
+        assert_eq!(got(api, of_anybody, Some("worker")).await, (200, MP4.to_vec()));
+    }
+    let (_, body) = got(&distribution, "/v1/recordings/site/cam1", Some("secret")).await;
+    let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+    let unanswered: Vec<&str> = view.unanswered.iter().map(|node| node.node.as_str()).collect();
+    assert_eq!(unanswered, ["i2", "i4"], "nodes that are not there, and dead ones, are named: {view:?}");
+}
+
+#[tokio::test]
+async fn recordings_are_for_who_has_a_token() {
+    let (ingestion, distribution) = two_agents().await;
+    for api in [&ingestion, &distribution] {
+        for path in ["/v1/recordings/site/cam1", "/v1/playback/site/cam1?start=2026-11-23T15:22:34Z&duration=2.5"] {
+            for token in [None, Some("wrong")] {
+                assert_eq!(got(api, path, token).await.0, 401, "{path} with {token:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_an_agent_of_before_is_shown_a_workers_token() {
+    let (_ingestion, distribution) = two_agents().await;
+    let mut before = tokens();
+    before.keys.agents.clear();
+    before.playback.server = Some(playback_server().await);
+    let before = api_with(before, Limits::default()).await;
+    // The same fleet, seen by one that has a worker's token, and whose only colleague takes no other.
+    let seen = api_with(tokens(), Limits::default()).await;
+    for (knows_agents, spans) in [(false, 1), (true, 0)] {
+        let mut snapshot = (**distribution.snapshot.borrow()).clone();
+        snapshot.fleet.members.truncate(1);
+        let facts = snapshot.fleet.members[0].facts.as_mut().expect("set");
+        (facts.http, facts.knows_agents) = (before.url(""), knows_agents);
+        seen.snapshot.send_replace(Arc::new(snapshot));
+        let (_, body) = got(&seen, "/v1/recordings/site/cam1", Some("worker")).await;
+        let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+        assert_eq!(view.spans.len(), spans, "{view:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_user_plays_what_it_may_and_a_browser_is_asked_for_a_login() {
+    let hashed = mtxfleet_auth::password::hash("anna's").expect("hashed");
+    let anna = format!("[[access.user]]\nname = \"anna\"\npassword = \"{hashed}\"\nrecordings = [\"site/*\"]\n");
+    let mut settings = tokens();
+    settings.keys.doorman = Some(doorman(&anna));
+    settings.playback.server = Some(playback_server().await);
+    let api = api_with(settings, Limits::default()).await;
+    let ask = async |path: &str, password: &str| {
+        api.client.get(api.url(path)).basic_auth("anna", Some(password)).send().await.expect("an answer")
+    };
+    assert_eq!(ask("/v1/recordings/site/cam1", "anna's").await.status().as_u16(), 200);
+    assert_eq!(ask("/v1/recordings/other", "anna's").await.status().as_u16(), 401);
+    // As a client may write it that resolves nothing by itself.
+    let mut raw = TcpStream::connect(api.server.address()).await.expect("connects");
+    let login = "Authorization: Basic YW5uYTphbm5hJ3M=";
+    let request =
+        format!("GET /v1/recordings/site/%2e%2e/other HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{login}\r\n\r\n");
+    raw.write_all(request.as_bytes()).await.expect("sent");
+    let mut answer = String::new();
+    tokio::time::timeout(LIMIT, raw.read_to_string(&mut answer)).await.expect("in time").expect("an answer");
+    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let refused = ask("/v1/recordings/site/cam1", "wrong").await;
+    let offered: Vec<&[u8]> = refused.headers().get_all("www-authenticate").iter().map(AsRef::as_ref).collect();
+    assert_eq!((refused.status().as_u16(), &offered[..]), (401, &[&b"Bearer"[..], b"Basic realm=\"mtxfleet\""][..]));
+}
+
+#[tokio::test]
+async fn what_cannot_be_had_is_an_error_that_says_so() {
+    let (ingestion, distribution) = two_agents().await;
+    let time = "start=2026-11-23T15:22:34Z";
+    for (path, status) in [
+        ("/v1/recordings/site/cam2".to_owned(), 200),
+        ("/v1/recordings/sp%20ace".to_owned(), 400),
+        ("/v1/recordings/site/cam1?start=yesterday".to_owned(), 400),
+        (format!("/v1/playback/site/cam2?{time}&duration=2&node=i1"), 404),
+        (format!("/v1/playback/never?{time}&duration=2&node=i1"), 404),
+        (format!("/v1/playback/broken?{time}&duration=2&node=i1"), 502),
+        (format!("/v1/playback/site/cam1?{time}&duration=0&node=i1"), 400),
+        (format!("/v1/playback/site/cam1?{time}&duration=NaN&node=i1"), 400),
+        (format!("/v1/playback/site/cam1?{time}&duration=9999&node=i1"), 400),
+        ("/v1/playback/site/cam1?start=x&duration=2&node=i1".to_owned(), 400),
+        ("/v1/playback/site/cam1".to_owned(), 400),
+    ] {
+        for api in [&ingestion, &distribution] {
+            let (found, body) = got(api, &path, Some("worker")).await;
+            assert_eq!(found, status, "{path}: {}", String::from_utf8_lossy(&body));
+        }
+    }
+    for (path, status) in [
+        (format!("/v1/playback/site/cam1?{time}&duration=2&node=i2"), 502),
+        (format!("/v1/playback/site/cam1?{time}&duration=2&node=i3"), 404),
+        (format!("/v1/playback/site/cam1?{time}&duration=2"), 404),
+        (format!("/v1/playback/site/cam2?{time}&duration=2.5"), 404),
+        (format!("/v1/playback/site/cam1?{time}&duration=2&here=true"), 404),
+    ] {
+        assert_eq!(got(&distribution, &path, Some("worker")).await.0, status, "{path}");
+    }
+    let (_, body) = got(&ingestion, "/v1/recordings/never", Some("worker")).await;
+    let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+    assert_eq!((view.spans.len(), view.unanswered.len()), (0, 0), "it never had the stream: {view:?}");
+    for stream in ["broken", "odd", "refused"] {
+        let (_, body) = got(&ingestion, &format!("/v1/recordings/{stream}"), Some("worker")).await;
+        let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+        assert_eq!((view.spans.len(), view.unanswered.len()), (0, 1), "silence is not taken for nothing: {view:?}");
+    }
+}
+
+#[tokio::test]
+async fn who_comes_while_as_many_recordings_as_may_be_are_handed_out_is_told_when_to_come_again() {
+    let (ingestion, distribution) = two_agents().await;
+    let wanted = "/v1/playback/long?start=2026-11-23T15:22:34Z&duration=2&node=i1";
+    let ask = async |api: &Api| api.client.get(api.url(wanted)).bearer_auth("worker").send().await.expect("an answer");
+    // All at once: each is given up after 10 s without a byte.
+    let under_way = (0..crate::recordings::AT_A_TIME).map(|_| ask(&ingestion));
+    let under_way = futures::future::join_all(under_way).await;
+    for api in [&ingestion, &distribution] {
+        let answer = ask(api).await;
+        let again = answer.headers().get("retry-after").and_then(|seconds| seconds.to_str().ok());
+        assert_eq!((answer.status().as_u16(), again), (503, Some("1")));
+    }
+    assert!(under_way.iter().all(|answer| answer.status() == 200));
+}
+
+/// A file of a recording as MediaMTX writes it: two fragments of 25 frames.
+pub(super) fn segment(number: u64, begin: i64) -> Vec<u8> {
+    const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
+    let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
+    let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
+    let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
+    let numbers =
+        [&[0; 4][..], &[7; 16], &number.to_be_bytes(), &[0; 8], &(begin * 1_000_000_000).to_be_bytes()].concat();
+    let moov = [&FILE[at + 8..end], &boxed(b"udta", &boxed(b"mtxi", &numbers))].concat();
+    [&FILE[..at], &boxed(b"moov", &moov), &FILE[end..]].concat()
+}
+
+#[tokio::test]
+async fn files_of_a_recording_are_read_in_order_whatever_their_names_and_broken_ones_cost_only_themselves() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let of_path = folder.path().join("site/cam1");
+    std::fs::create_dir_all(&of_path).expect("a folder");
+    let files = [
+        // Where an hour comes twice, the later one has the earlier name.
+        ("2026-10-25_02-59-30-000000.mp4", segment(0, 1_000)),
+        ("2026-10-25_02-00-00-000000.mp4", segment(1, 1_002)[..6_500].to_vec()),
+        ("2026-10-25_02-00-01-000000.mp4", Vec::new()),
+        ("2026-10-25_02-00-02-000000.mp4", vec![0; 5_000]),
+        ("2026-10-25_02-00-03-000000.mp4", segment(3, 1_006)),
+    ];
+    for (name, bytes) in &files {
+        std::fs::write(of_path.join(name), bytes).expect("a file");
+    }
+    let settings = tokens();
+    let playback = PlaybackSettings { folder: Some(folder.path().to_owned()), ..settings.playback.clone() };
+    let api = api_with(HttpSettings { playback, ..settings }, Limits::default()).await;
+
+    let (_, body) = got(&api, "/v1/recordings/site/cam1", Some("worker")).await;
+    let view: RecordingsView = serde_json::from_slice(&body).expect("a view");
+    let numbers: Vec<u64> = view.segments.iter().map(|segment| segment.number).collect();
+    assert_eq!((numbers, view.unanswered.len()), (vec![0, 1, 3], 0), "{view:?}");
+    // Who gives times gets what may hold them. A worker says how long ago, too, and then nobody's clock counts.
+    let start = "start=1970-01-01T00:16:45Z";
+    for (query, expected) in [(start, &[1, 3][..]), (&format!("{start}&ago=60"), &[0, 1, 3])] {
+        let (_, body) = got(&api, &format!("/v1/recordings/site/cam1?{query}"), Some("worker")).await;
+        let some: RecordingsView = serde_json::from_slice(&body).expect("a view");
+        let numbers: Vec<u64> = some.segments.iter().map(|segment| segment.number).collect();
+        assert_eq!((&numbers[..], some.clocks.len()), (expected, 1), "{some:?}");
+        assert!(some.clocks[0].now.0 > 1_700_000_000_000, "{some:?}");
+    }
+    let run = &view.segments[0].run;
+    let read = async |number: u64, from: usize| {
+        let path = format!("/v1/playback/site/cam1?here=true&run={run}&segment={number}&from={from}");
+        got(&api, &path, Some("worker")).await
+    };
+    let (status, first) = read(0, 0).await;
+    assert_eq!(status, 200);
+    assert!(files[0].1.starts_with(&first) && first.len() > files[0].1.len() / 2, "up to the last whole fragment");
+    // Behind its end comes the next one that has anything, with a description of its own.
+    let (_, next) = read(0, first.len()).await;
+    let whole = next.len();
+    assert!(whole > 0 && (files[1].1.starts_with(&next) || files[4].1.starts_with(&next)), "{whole} bytes");
+    assert_eq!(read(9, 0).await.0, 404);
+    let index = format!("/v1/playback/site/cam1?here=true&run={run}&segment=3&index=true");
+    let (_, body) = got(&api, &index, Some("worker")).await;
+    let index: mtxfleet_ai_client::segment::Index = serde_json::from_slice(&body).expect("an index");
+    assert_eq!(index.frames.len(), 50);
+    for path in ["/v1/playback/site/../site/cam1?run=x&segment=0", "/v1/recordings/.."] {
+        assert_ne!(got(&api, path, Some("worker")).await.0, 500, "{path}");
+    }
+}

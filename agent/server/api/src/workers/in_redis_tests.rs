@@ -1,0 +1,107 @@
+//! What workers wrote themselves, on a real Redis.
+
+use mtxfleet_registry::{Registry, RegistrySettings};
+use mtxfleet_test_support::redis::TestRedis;
+use mtxfleet_wire::{ClusterName, RegistryKeys, StitchCounters, StreamName, UnixMillis, WorkerId, worker_field};
+use redis::AsyncCommands as _;
+use redis::aio::MultiplexedConnection;
+use tokio::time::Instant;
+
+use super::tests::alone;
+use super::*;
+
+fn record(worker: &str, stream: &str) -> WorkerRecord {
+    WorkerRecord {
+        worker: WorkerId::new(worker).expect("id"),
+        stream: StreamName::new(stream).expect("name"),
+        counters: StitchCounters { frames: 7, ..StitchCounters::default() },
+        legs: 1,
+        last_pause_ms: Some(12),
+        backlog_ms: None,
+        updated: UnixMillis(1),
+    }
+}
+
+/// All at once.
+async fn write(connection: &mut MultiplexedConnection, key: &str, records: &[WorkerRecord]) {
+    let mut pipeline = redis::pipe();
+    for record in records {
+        let json = serde_json::to_string(record).expect("JSON");
+        pipeline.hset(key, worker_field(&record.worker, &record.stream), json).ignore();
+    }
+    pipeline.query_async::<()>(connection).await.expect("HSET");
+}
+
+/// Until it is asked anew and answers so.
+async fn until(workers: &WorkerRecords, what: &str, is_so: impl Fn(&Result<Arc<FoundWorkers>, String>) -> bool) {
+    for _ in 0..200 {
+        if is_so(&workers.read().await) {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    panic!("not within 20 s: {what}");
+}
+
+fn patient(url: String) -> RegistrySettings {
+    let cluster = ClusterName::new("test").expect("name");
+    let timeout = Duration::from_secs(10);
+    RegistrySettings { url, authority: None, cluster, timeout, event_log_length: 200, wait_replicas: 0, cameras: false }
+}
+
+#[tokio::test]
+async fn what_workers_wrote_last_is_read_in_order_and_what_is_no_record_is_passed_over() {
+    let Some(redis) = TestRedis::start().await else { return };
+    let settings = patient(redis.url());
+    let key = RegistryKeys::new(&settings.cluster).workers();
+    let (registry, _events) = Registry::start(settings).expect("starts");
+    let mut connection = redis.connection().await;
+    let workers = alone(Some(registry.worker_records()));
+    let nothing = workers.read().await.expect("read");
+    assert_eq!(*nothing, FoundWorkers { whole: true, ..FoundWorkers::default() });
+
+    let newest: Vec<_> = (0..AT_MOST).map(|number| record(&format!("w{number:04}"), "cam1")).collect();
+    let older = |number| WorkerRecord { updated: UnixMillis(0), ..record(&format!("v{number:04}"), "cam1") };
+    write(&mut connection, &key, &(0..100).map(older).chain(newest.iter().rev().cloned()).collect::<Vec<_>>()).await;
+    connection.hset::<_, _, _, ()>(&key, "of/later", "{\"schema\":9}").await.expect("HSET");
+    until(&workers, "the newest", |found| found.as_ref().is_ok_and(|found| **found != *nothing)).await;
+    let found = workers.read().await.expect("read");
+    assert_eq!(found.records, newest);
+    assert_eq!(found.left_out, 101, "the older ones, and the one that nobody can read");
+}
+
+#[tokio::test]
+async fn redis_is_asked_once_however_many_ask_and_go_away() {
+    let Some(redis) = TestRedis::start().await else { return };
+    // Without a registry, which connects by itself whenever it can.
+    let workers = alone(Some(RecordsInRedis::open(&patient(redis.url())).expect("a URL")));
+    let mut connection = redis.connection().await;
+    let mut accepted = async || -> u64 {
+        let info: String = redis::cmd("INFO").arg("stats").query_async(&mut connection).await.expect("INFO");
+        let line = info.lines().find_map(|line| line.strip_prefix("total_connections_received:")).expect("a figure");
+        line.trim().parse().expect("a number")
+    };
+    let before = accepted().await;
+    for _ in 0..50 {
+        // Gone before Redis can answer.
+        let _ = tokio::time::timeout(Duration::ZERO, workers.read()).await;
+    }
+    workers.read().await.expect("read");
+    assert_eq!(accepted().await - before, 1);
+}
+
+#[tokio::test]
+async fn a_redis_that_hangs_is_told_of_once_a_second_and_read_again_when_it_is_back() {
+    let Some(redis) = TestRedis::start().await else { return };
+    let (registry, _events) = Registry::start(patient(redis.url())).expect("starts");
+    let workers = alone(Some(registry.worker_records()));
+    workers.read().await.expect("read");
+    redis.freeze();
+    until(&workers, "it is told", |found| found.as_ref().is_err_and(|why| why.contains("did not answer"))).await;
+    let asked = Instant::now();
+    let all = futures::future::join_all((0..50).map(|_| workers.read())).await;
+    assert!(all.iter().all(Result::is_err), "{all:?}");
+    assert!(asked.elapsed() < Duration::from_secs(10), "each waited for its own: {:?}", asked.elapsed());
+    redis.thaw();
+    until(&workers, "it is read again", Result::is_ok).await;
+}

@@ -1,0 +1,358 @@
+//! Against a storage in memory, which lists a few objects at a time.
+
+use std::sync::{Arc, Mutex};
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::{Method, Uri};
+use futures::TryStreamExt as _;
+use mtxfleet_ai_client::segment::Index;
+use mtxfleet_drain::Archived;
+use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
+use mtxfleet_node::event::Event;
+use mtxfleet_test_support::storage::Store;
+use tokio::sync::mpsc;
+
+use super::on_disk::Disk;
+use super::tidying::Tidying;
+use super::*;
+
+const SOON: Duration = Duration::from_millis(200);
+
+/// Whose storage listens there.
+fn archive_at(address: std::net::SocketAddr) -> Archive {
+    mtxfleet_sys::tls::install_crypto();
+    let url = format!("http://{address}/recordings/berlin").parse().expect("a URL");
+    let keys = Keys::Fixed { id: "AKIDEXAMPLE".to_owned(), secret: "secret".to_owned() };
+    let storage = Storage::new(&url, "eu-central-1".to_owned(), keys, Clock::wall);
+    Archive { storage: storage.expect("on this machine"), most: MOST }
+}
+
+/// Two seconds of a run that began at 1,000 s since 1970.
+fn segment(number: u64) -> Vec<u8> {
+    const FILE: &[u8] = include_bytes!("../../../../ai-client/tests/data/two-seconds.mp4");
+    let boxed = |kind: &[u8], body: &[u8]| [&(body.len() as u32 + 8).to_be_bytes()[..], kind, body].concat();
+    let at = FILE.windows(4).position(|bytes| bytes == b"moov").expect("it has one") - 4;
+    let end = at + u32::from_be_bytes(*FILE[at..].first_chunk().expect("a size")) as usize;
+    let since = number as i64 * 2_000_000_000;
+    let times = [since.to_be_bytes(), (since + 1_000_000_000_000).to_be_bytes()].concat();
+    let own = boxed(b"mtxi", &[&[0; 4][..], &[7; 16], &number.to_be_bytes(), &times].concat());
+    let moov = boxed(b"moov", &[&FILE[at + 8..end], &boxed(b"udta", &own)].concat());
+    [&FILE[..at], &moov, &FILE[end..]].concat()
+}
+
+async fn until(events: &mut mpsc::Receiver<Event>, holds: impl Fn(&Archived) -> bool) {
+    let wait = async {
+        loop {
+            match events.recv().await.expect("it goes on") {
+                Event::Archived(archived) if holds(&archived) => return,
+                _ => {}
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("in time");
+}
+
+#[tokio::test]
+async fn recordings_go_to_the_archive_once_and_are_played_from_there_when_they_are_gone_here() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    let of_stream = folder.path().join("site/cam1");
+    std::fs::create_dir_all(&of_stream).expect("a folder");
+    for number in 0..5 {
+        std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
+    }
+    std::fs::write(of_stream.join("empty.mp4"), []).expect("a file");
+    store.bucket().refuses = true;
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    let denied = "s3:ListBucket: the storage answers 403 Forbidden AccessDenied";
+    until(&mut events, |archived| archived.left == 5 && archived.why.as_deref() == Some(denied)).await;
+    store.bucket().refuses = false;
+    until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
+    assert_eq!(store.bucket().puts, 5);
+    drop(events);
+    // Another agent on the same machine.
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    until(&mut events, |archived| archived.left == 0).await;
+    assert_eq!(store.bucket().puts, 5, "all of them are there");
+    std::fs::remove_dir_all(&of_stream).expect("gone");
+
+    let stream = StreamName::new("site/cam1").expect("valid");
+    let (from, to) = (Some(UnixMillis(0)), UnixMillis(u64::MAX));
+    let (spans, goes_on) = archive.spans(&stream, from, to).await.expect("listed");
+    assert_eq!(goes_on, None);
+    assert_eq!(
+        (spans.len(), spans[0].start, spans[0].node.as_str()),
+        (1, UnixMillis(1_000_000), "archive"),
+        "{spans:?}"
+    );
+    assert!((9.9..10.2).contains(&spans[0].seconds), "{spans:?}");
+    let play = async |start: u64, seconds: u64, since: u64| {
+        let playing = archive.play(&stream, UnixMillis(start), Duration::from_secs(seconds), UnixMillis(since)).await;
+        let pieces: Vec<Bytes> = playing.expect("listed")?.try_collect().await.expect("whole");
+        Some(Index::read(&pieces.concat()[..]).expect("a file").frames)
+    };
+    let frames = play(1_003_500, 3, u64::MAX).await.expect("it is there");
+    assert!((1_003_000..1_003_200).contains(&frames[0].wall.0) && frames[0].keyframe, "{:?}", frames[0]);
+    assert_eq!(frames.len(), 100, "of the fragments from 1,003 to 1,007 s");
+    assert_eq!(play(1_009_500, 5, u64::MAX).await.map(|frames| frames.len()), Some(25));
+    assert_eq!(play(1_020_000, 5, u64::MAX).await, None);
+    // What is elsewhere goes on for longer.
+    assert_eq!(play(990_000, 60, 1_000_000).await, None, "it begins there, too");
+    assert_eq!(play(990_000, 60, 1_000_001).await.map(|frames| frames.len()), Some(250));
+    let other = StreamName::new("site").expect("valid");
+    assert_eq!(archive.spans(&other, from, to).await, Ok((Vec::new(), None)), "a folder is no stream");
+}
+
+#[tokio::test]
+async fn an_agent_that_is_started_again_does_not_read_what_it_has_uploaded() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    let of_stream = folder.path().join("cam1");
+    std::fs::create_dir(&of_stream).expect("a folder");
+    // All ended long ago, one after the other.
+    let write = |number: u64, bytes: Vec<u8>| {
+        let (path, time) = (of_stream.join(format!("{number}.mp4")), MONTH + Duration::from_secs(number));
+        std::fs::write(&path, bytes).expect("a file");
+        let dated = std::fs::File::open(path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH + time));
+        dated.expect("its time is set");
+    };
+    (0..5).for_each(|number| write(number, segment(number)));
+    for _ in 0..2 {
+        let mut events = archive.upload_by(folder.path().to_owned(), Duration::from_secs(5));
+        until(&mut events, |archived| archived.left == 0).await;
+        assert_eq!(store.bucket().puts, 5);
+        // As large, and new to the archive: whoever reads them uploads them.
+        (1..5).for_each(|number| write(number, segment(number + 10)));
+    }
+}
+
+#[tokio::test]
+async fn where_a_camera_changed_nodes_a_span_ends_and_the_next_one_plays_the_other_run() {
+    let store = Store::default();
+    let archive = archive_at(store.start().await);
+    let stream = StreamName::new("cam1").expect("valid");
+    // Both had it for a second, and the second one has a keyframe where the first one ends.
+    for (number, begin, end) in [(0, 1_000_000, 1_003_200), (1, 1_002_000, 1_004_100)] {
+        let (begin, end) = (UnixMillis(begin), UnixMillis(end));
+        let of_run = Segment { begin, end, run: format!("run{number}"), number, size: 0 };
+        store.hold(&of_run.key(&stream), segment(number));
+    }
+    let (spans, _) = archive.spans(&stream, Some(UnixMillis(0)), UnixMillis(u64::MAX)).await.expect("listed");
+    let times: Vec<_> = spans.iter().map(|span| (span.start.0, (span.seconds * 1e3).round() as u64)).collect();
+    assert_eq!(times, [(1_000_000, 3_200), (1_003_200, 900)]);
+    let playing = archive.play(&stream, spans[1].start, Duration::from_secs(5), UnixMillis(u64::MAX)).await;
+    let playing = playing.expect("listed").expect("it is there");
+    let pieces: Vec<Bytes> = playing.try_collect().await.expect("whole");
+    let frames = Index::read(&pieces.concat()[..]).expect("a file").frames;
+    assert_eq!((frames.len(), frames[0].wall), (50, UnixMillis(1_002_000)), "with pictures that both had");
+}
+
+#[tokio::test]
+async fn of_very_many_recordings_the_newest_are_told_of_and_who_names_a_beginning_hears_where_to_go_on() {
+    let store = Store::default();
+    let mut archive = archive_at(store.start().await);
+    let (stream, minute, now) = (StreamName::new("cam1").expect("valid"), 60_000, Clock::wall().0);
+    for number in 0..12 {
+        let begin = now - (12 - number) * minute;
+        let (begin, end) = (UnixMillis(begin), UnixMillis(begin + minute));
+        let segment = Segment { begin, end, run: "r".to_owned(), number, size: 0 };
+        store.bucket().objects.insert(format!("berlin/{}", segment.key(&stream)), Bytes::new());
+    }
+    // In minutes before now.
+    let told = async |archive: &Archive, from| {
+        let (spans, goes_on) = archive.spans(&stream, from, UnixMillis(u64::MAX)).await.expect("listed");
+        let [span] = &spans[..] else { panic!("without a hole: {spans:?}") };
+        let ago = |time: u64| (now - time) / minute;
+        let end = span.start.0 + (span.seconds * 1e3).round() as u64;
+        (ago(span.start.0), ago(end), goes_on.map(|next| ago(next.0)))
+    };
+    assert_eq!(told(&archive, None).await, (12, 0, None));
+    archive.most = 5;
+    assert_eq!(told(&archive, None).await, (6, 0, None), "the newest");
+    assert_eq!(told(&archive, Some(UnixMillis(0))).await, (12, 6, Some(6)));
+}
+
+#[tokio::test]
+async fn a_file_that_cannot_be_read_holds_up_no_other_and_streams_go_side_by_side() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    for stream in ["cam1", "cam2", "cam3"] {
+        let of_stream = folder.path().join(stream);
+        std::fs::create_dir_all(&of_stream).expect("a folder");
+        // A link to a folder has the name of a file.
+        std::os::unix::fs::symlink(folder.path(), of_stream.join("0.mp4")).expect("a link");
+        std::fs::write(of_stream.join("1.mp4"), segment(1)).expect("a file");
+    }
+    store.bucket().waits_for = 3;
+    // All have ended at the first look, or the last would be waited for without end.
+    tokio::time::sleep(SOON * 2).await;
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    let is_said = |archived: &Archived| archived.why.as_ref().is_some_and(|why| why.contains("/0.mp4: "));
+    until(&mut events, |archived| archived.left == 3 && is_said(archived)).await;
+    let bucket = store.bucket();
+    assert_eq!((bucket.puts, bucket.objects.len()), (3, 3));
+}
+
+#[tokio::test]
+async fn segments_that_never_go_hold_up_no_others() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    for stream in 0..12 {
+        let of_stream = folder.path().join(format!("cam{stream:02}"));
+        std::fs::create_dir_all(&of_stream).expect("a folder");
+        for number in 0..3 {
+            std::fs::write(of_stream.join(format!("{number}.mp4")), segment(number)).expect("a file");
+        }
+    }
+    let first_of = |stream: usize| format!("cam{stream:02}/{:013}-", 1_000_000);
+    store.bucket().refused = (0..10).map(first_of).collect();
+    store.bucket().endless = vec![first_of(10)];
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON);
+    until(&mut events, |archived| archived.left == 11).await;
+}
+
+#[tokio::test]
+async fn what_waits_for_a_slow_storage_through_several_turns_goes_there_once() {
+    let (store, folder) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    for stream in 0..10 {
+        let of_stream = folder.path().join(format!("cam{stream}"));
+        std::fs::create_dir(&of_stream).expect("a folder");
+        std::fs::write(of_stream.join("0.mp4"), segment(0)).expect("a file");
+    }
+    store.bucket().waits_for = u32::MAX;
+    let mut events = archive.upload_by(folder.path().to_owned(), SOON / 4);
+    for _ in 0..6 {
+        until(&mut events, |archived| archived.left == 10).await;
+    }
+    store.bucket().waits_for = 0;
+    for _ in 0..6 {
+        until(&mut events, |archived| archived.left == 0).await;
+    }
+    assert_eq!(store.bucket().puts, 10);
+}
+
+#[tokio::test]
+async fn a_folder_that_cannot_be_listed_is_not_taken_for_an_empty_one() {
+    let (store, parent) = (Store::default(), tempfile::tempdir().expect("a folder"));
+    let archive = archive_at(store.start().await);
+    let (folder, aside) = (parent.path().join("recordings"), parent.path().join("aside"));
+    let mut events = archive.upload_by(folder.clone(), SOON);
+    until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
+    std::fs::create_dir_all(folder.join("cam1")).expect("a folder");
+    std::fs::write(folder.join("cam1/0.mp4"), segment(0)).expect("a file");
+    until(&mut events, |_| store.bucket().puts == 1).await;
+
+    // Root may list any folder, but not a link to itself.
+    std::fs::rename(&folder, &aside).expect("moved");
+    std::os::unix::fs::symlink(&folder, &folder).expect("a link");
+    std::fs::write(aside.join("cam1/1.mp4"), segment(1)).expect("a file");
+    // Two may be of before.
+    for _ in 0..2 {
+        until(&mut events, |_| true).await;
+    }
+    let Some(Event::Archived(Archived { left, why, .. })) = events.recv().await else { panic!("it goes on") };
+    assert!(left > 0 && why.as_ref().is_some_and(|why| why.contains("/recordings")), "{left} left: {why:?}");
+
+    std::fs::remove_file(&folder).expect("removed");
+    std::fs::rename(&aside, &folder).expect("moved");
+    until(&mut events, |archived| archived.left == 0 && archived.why.is_none()).await;
+    assert_eq!(store.bucket().puts, 2);
+}
+
+#[tokio::test]
+async fn a_segment_of_a_day_is_found_by_what_it_holds() {
+    let store = Store::default();
+    let archive = archive_at(store.start().await);
+    let (stream, day) = (StreamName::new("cam1").expect("valid"), 86_400_000);
+    for number in 0..2 {
+        let (begin, end) = (UnixMillis((10 + number) * day), UnixMillis((11 + number) * day));
+        store.hold(&Segment { begin, end, run: "r".to_owned(), number, size: 0 }.key(&stream), Vec::new());
+    }
+    let noon = UnixMillis(10 * day + day / 2);
+    let found = archive.segments(&stream, noon, UnixMillis(noon.0 + 1_000)).await.expect("listed").found;
+    assert_eq!(found.iter().map(|segment| segment.number).collect::<Vec<_>>(), [0]);
+}
+
+#[tokio::test]
+async fn a_folder_is_listed_when_its_time_is_another_and_after_a_while_and_always_in_a_drain() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let of_stream = folder.path().join("cam1");
+    std::fs::create_dir(&of_stream).expect("a folder");
+    let write = |name: &str, size: usize| std::fs::write(of_stream.join(name), vec![0; size]).expect("a file");
+    // As on a file system that dates no folders.
+    let date = || {
+        let time = std::time::UNIX_EPOCH + MONTH;
+        std::fs::File::open(&of_stream).and_then(|folder| folder.set_modified(time)).expect("its time is set");
+    };
+    let (disk, began) = (Disk::new(folder.path().to_owned()), Clock::wall());
+    let sizes = async |after: u64, is_draining: bool| {
+        let known = disk.look(UnixMillis(began.0 + after), is_draining).await;
+        known.files(|_| true, |_| true).iter().map(|file| file.size).collect::<Vec<_>>()
+    };
+    write("1.mp4", 1);
+    date();
+    assert_eq!(sizes(0, false).await, [1]);
+    write("1.mp4", 2);
+    write("2.mp4", 5);
+    date();
+    assert_eq!(sizes(1_000, false).await, [2], "the first one goes on");
+    assert_eq!(sizes(2_000, true).await, [2, 5]);
+    write("3.mp4", 7);
+    date();
+    assert_eq!(sizes(3_000, false).await, [2, 5]);
+    assert_eq!(sizes(62_000, false).await, [2, 5, 7]);
+    std::fs::remove_file(of_stream.join("1.mp4")).expect("it was there");
+    assert_eq!(sizes(62_100, false).await, [5, 7]);
+}
+
+/// As much of MediaMTX as deleting a recording takes: its configuration, and what it was told to delete.
+async fn mediamtx(kept_for: &'static str) -> (Arc<MediaMtx>, Arc<Mutex<Vec<String>>>) {
+    let deleted = Arc::<Mutex<Vec<String>>>::default();
+    let told = Arc::clone(&deleted);
+    let answer = move |method: Method, uri: Uri| {
+        if method == Method::DELETE {
+            told.lock().expect("no test panicked in it").push(uri.query().unwrap_or_default().to_owned());
+        }
+        let path = format!(r#"{{"name":"all_others","recordDeleteAfter":"{kept_for}"}}"#);
+        std::future::ready(format!(r#"{{"itemCount":1,"pageCount":1,"items":[{path}]}}"#))
+    };
+    let router = Router::new().fallback(answer);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let api = format!("http://{}", listener.local_addr().expect("bound")).parse().expect("a URL");
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    let settings = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(5) };
+    (Arc::new(MediaMtx::new(settings).expect("valid")), deleted)
+}
+
+#[tokio::test]
+async fn what_is_in_the_archive_is_deleted_here_after_a_while_and_the_rest_only_where_there_is_no_room() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let of_stream = folder.path().join("site/cam1");
+    std::fs::create_dir_all(&of_stream).expect("a folder");
+    let file = |minute: u32| of_stream.join(format!("2026-10-25_02-{minute:02}-30-000000.mp4"));
+    (0..3).for_each(|minute| std::fs::write(file(minute), [0; 10]).expect("a file"));
+    let disk = Disk::new(folder.path().to_owned());
+    {
+        let mut known = disk.look(Clock::wall(), false).await;
+        let mut files = known.files(|_| true, |_| true);
+        // It has grown since.
+        files[1].size = 9;
+        files[..2].iter().for_each(|file| known.note_saved(file));
+    }
+    let asked = |minute: u32| format!("path=site/cam1&start=2026-10-25T02:{minute:02}:30.000000Z");
+    let soon = UnixMillis(Clock::wall().0 + 60_000);
+    for (kept_for, min_free, keep, expected) in [
+        ("1d5m0s", 0, 300, vec![]),
+        ("1d5m0s", 0, 10, vec![asked(0)]),
+        ("30d", 0, 10, vec![]),
+        ("1d5m0s", u64::MAX / 4, 300, vec![asked(0), asked(1), asked(2)]),
+    ] {
+        let (mediamtx, deleted) = mediamtx(kept_for).await;
+        let tidying = Tidying { folder: folder.path().to_owned(), disk: disk.clone(), mediamtx, min_free };
+        tidying.turn(soon, Duration::from_secs(keep)).await;
+        let deleted = deleted.lock().expect("no test panicked in it").clone();
+        assert_eq!(deleted, expected, "{kept_for}, {min_free} bytes to be free, kept for {keep} s");
+    }
+}

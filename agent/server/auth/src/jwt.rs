@@ -1,0 +1,270 @@
+//! JSON web tokens (RFC 7519), signed with a key of a published set (RFC 7517, 7518), with MediaMTX's claim in them.
+//!
+//! Unlike MediaMTX, which refuses everybody once an hour while the set cannot be read, this goes on with the keys that it has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_sys::last_error::LastError;
+use mtxfleet_wire::with_causes;
+use ring::signature::{self as sig, RsaPublicKeyComponents, UnparsedPublicKey};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::rules::Permission;
+use super::settings;
+use super::{ANSWER_WITHIN, Question};
+
+/// The set is read again after this long: so long a key is good that was taken out of it.
+const READ_AGAIN: Duration = Duration::from_secs(300);
+
+/// After a reading that failed no sooner than this.
+const READ_SOONEST: Duration = Duration::from_secs(10);
+
+/// For a token of an unknown key: so long a new one may be refused. Anybody may make such tokens up.
+const READ_FOR_NEW: Duration = Duration::from_secs(2);
+
+/// Bytes of a set, at most.
+const LONGEST_SET: usize = 256 * 1024;
+
+#[derive(Debug)]
+pub(super) struct Tokens {
+    settings: settings::Tokens,
+    client: reqwest::Client,
+    known: Mutex<KeySet>,
+    pub(super) last_error: LastError,
+}
+
+#[derive(Debug, Default)]
+struct KeySet {
+    keys: Arc<[Key]>,
+    read: Option<Instant>,
+    failed: bool,
+}
+
+impl Tokens {
+    pub(super) fn new(settings: settings::Tokens, client: reqwest::Client) -> Self {
+        Self { settings, client, known: Mutex::default(), last_error: LastError::default() }
+    }
+
+    pub(super) async fn allow(&self, question: &Question) -> bool {
+        let Some(token) = Token::parse(&question.token) else { return false };
+        let keys = self.keys(&token).await;
+        let Some(claims) = token.claims(&keys) else { return false };
+        let now = Clock::wall().0 / 1000;
+        claims.are_good(&self.settings, now)
+            && claims.permissions(&self.settings.claim).iter().any(|permission| permission.allows(question))
+    }
+
+    /// Whoever comes while the set is read waits for it, too.
+    async fn keys(&self, token: &Token<'_>) -> Arc<[Key]> {
+        let mut known = self.known.lock().await;
+        let is_known = known.keys.iter().any(|key| key.is_meant_by(token));
+        let after = match (known.failed, is_known) {
+            (true, _) => READ_SOONEST,
+            (false, true) => READ_AGAIN,
+            (false, false) => READ_FOR_NEW,
+        };
+        if known.read.is_none_or(|read| read.elapsed() >= after) {
+            // It has failed until it is done: who asks may leave meanwhile.
+            (known.read, known.failed) = (Some(Instant::now()), true);
+            // Whoever has a token waits for this: briefly, where there are keys to go on with.
+            let within = if known.keys.is_empty() { ANSWER_WITHIN } else { ANSWER_WITHIN / 4 };
+            let set = tokio::time::timeout(within, self.read()).await;
+            let set = set.unwrap_or_else(|_| Err("no answer in time".to_owned()));
+            known.failed = set.is_err();
+            match set {
+                Ok(keys) => {
+                    known.keys = keys;
+                    self.last_error.note(None);
+                }
+                Err(error) => {
+                    tracing::warn!(error, "access.jwks cannot be read; tokens of keys known so far are good");
+                    if !is_known {
+                        self.last_error.note(Some(error));
+                    }
+                }
+            }
+        }
+        Arc::clone(&known.keys)
+    }
+
+    async fn read(&self) -> Result<Arc<[Key]>, String> {
+        let told = |error: reqwest::Error| with_causes(&error.without_url());
+        let answer = self.client.get(self.settings.jwks.clone()).send().await.map_err(told)?;
+        let mut answer = answer.error_for_status().map_err(told)?;
+        let mut body = Vec::new();
+        while let Some(piece) = answer.chunk().await.map_err(told)? {
+            if body.len() + piece.len() > LONGEST_SET {
+                return Err(format!("more than {LONGEST_SET} bytes"));
+            }
+            body.extend_from_slice(&piece);
+        }
+        let set: Set = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
+        Ok(set.good().into())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct Set {
+    keys: Vec<Value>,
+}
+
+impl Set {
+    /// Keys of other kinds are for others.
+    fn good(self) -> Vec<Key> {
+        self.keys.into_iter().filter_map(Key::of).collect()
+    }
+}
+
+#[derive(Debug)]
+struct Key {
+    id: Option<String>,
+    public: Public,
+}
+
+#[derive(Debug)]
+enum Public {
+    Rsa { n: Vec<u8>, e: Vec<u8> },
+    P256(Vec<u8>),
+    P384(Vec<u8>),
+    Ed25519(Vec<u8>),
+}
+
+impl Key {
+    /// Of a JSON web key that verifies signatures.
+    fn of(key: Value) -> Option<Self> {
+        let text = |name: &str| key.get(name).and_then(Value::as_str);
+        let bytes = |name: &str| URL_SAFE_NO_PAD.decode(text(name)?).ok();
+        // Uncompressed: SEC 1, section 2.3.3.
+        let point = || Some([vec![4], bytes("x")?, bytes("y")?].concat());
+        if text("use").is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
+        let public = match (text("kty")?, text("crv")) {
+            ("RSA", _) => Public::Rsa { n: bytes("n")?, e: bytes("e")? },
+            ("EC", Some("P-256")) => Public::P256(point()?),
+            ("EC", Some("P-384")) => Public::P384(point()?),
+            ("OKP", Some("Ed25519")) => Public::Ed25519(bytes("x")?),
+            _ => return None,
+        };
+        Some(Self { id: text("kid").map(str::to_owned), public })
+    }
+
+    fn is_meant_by(&self, token: &Token<'_>) -> bool {
+        self.id.is_none() || token.header.kid.is_none() || self.id == token.header.kid
+    }
+
+    /// The key says which algorithms there are: a token cannot choose a weaker one (RFC 8725, section 3.1).
+    fn has_signed(&self, token: &Token<'_>) -> bool {
+        let (signed, signature) = (token.signed.as_bytes(), &token.signature);
+        let by = |algorithm, key: &[u8]| UnparsedPublicKey::new(algorithm, key).verify(signed, signature).is_ok();
+        match (&self.public, token.header.alg.as_str()) {
+            (Public::Rsa { n, e }, algorithm) => {
+                let parameters = match algorithm {
+                    "RS256" => &sig::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &sig::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &sig::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &sig::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &sig::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &sig::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                RsaPublicKeyComponents { n, e }.verify(parameters, signed, signature).is_ok()
+            }
+            (Public::P256(key), "ES256") => by(&sig::ECDSA_P256_SHA256_FIXED, key),
+            (Public::P384(key), "ES384") => by(&sig::ECDSA_P384_SHA384_FIXED, key),
+            (Public::Ed25519(key), "EdDSA") => by(&sig::ED25519, key),
+            _ => false,
+        }
+    }
+}
+
+/// Taken apart, and not yet believed.
+#[derive(Debug)]
+struct Token<'a> {
+    header: Header,
+    /// Header and claims, as they were signed.
+    signed: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Header {
+    alg: String,
+    #[serde(default)]
+    kid: Option<String>,
+}
+
+impl<'a> Token<'a> {
+    /// `None`: it is something else, such as a password.
+    fn parse(text: &'a str) -> Option<Self> {
+        let (signed, signature) = text.rsplit_once('.')?;
+        let (header, _) = signed.split_once('.')?;
+        Some(Self { header: part(header)?, signed, signature: URL_SAFE_NO_PAD.decode(signature).ok()? })
+    }
+
+    /// `None` when none of the keys has signed it.
+    fn claims(&self, keys: &[Key]) -> Option<Claims> {
+        keys.iter().find(|key| key.is_meant_by(self) && key.has_signed(self))?;
+        part(self.signed.split_once('.')?.1)
+    }
+}
+
+fn part<T: DeserializeOwned>(text: &str) -> Option<T> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()
+}
+
+#[derive(Debug, Deserialize)]
+struct Claims {
+    /// Seconds since 1970.
+    exp: Option<f64>,
+    nbf: Option<f64>,
+    iss: Option<String>,
+    #[serde(default)]
+    aud: Value,
+    #[serde(flatten)]
+    rest: serde_json::Map<String, Value>,
+}
+
+impl Claims {
+    fn are_good(&self, wanted: &settings::Tokens, now: u64) -> bool {
+        let is_for = |audience: &String| match &self.aud {
+            Value::Array(all) => all.iter().any(|one| one == audience),
+            one => one == audience,
+        };
+        self.exp.is_none_or(|expires| (now as f64) < expires)
+            && self.nbf.is_none_or(|begins| now as f64 >= begins)
+            && wanted.issuer.as_ref().is_none_or(|issuer| self.iss.as_ref() == Some(issuer))
+            && wanted.audience.as_ref().is_none_or(is_for)
+    }
+
+    /// A list, or a text that holds one.
+    fn permissions(&self, claim: &str) -> Vec<Permission> {
+        let list = match self.rest.get(claim) {
+            Some(Value::String(text)) => serde_json::from_str(text),
+            Some(list) => serde_json::from_value(list.clone()),
+            None => return Vec::new(),
+        };
+        list.unwrap_or_default()
+    }
+}
+
+/// Takes a token apart, and the set of keys on the line behind it, and believes the token's claims whoever signed them.
+pub(crate) fn read(text: &str) -> Option<bool> {
+    let (token, set) = text.split_once('\n').unwrap_or((text, ""));
+    let keys: Vec<Key> = serde_json::from_str::<Set>(set).map_or_else(|_| Vec::new(), Set::good);
+    let token = Token::parse(token)?;
+    let claims: Claims = token.claims(&keys).or_else(|| part(token.signed.split_once('.')?.1))?;
+    let question = Question { action: "read".to_owned(), path: "cam1".to_owned(), ..Question::default() };
+    Some(claims.permissions("mediamtx_permissions").iter().any(|permission| permission.allows(&question)))
+}
+
+#[cfg(test)]
+mod tests;

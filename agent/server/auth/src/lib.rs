@@ -1,0 +1,330 @@
+//! Who may publish, watch and play recordings, where MediaMTX's own users do not say it: beside a login server or tokens, of
+//! which it has one at a time, and for recordings, which the agents hand out.
+//!
+//! ```text
+//!  MediaMTX --POST, as to a login server of its own--> doorman --1. the fleet's own credential
+//!                                                              2. [[access.user]]
+//!  GET /v1/playback, with a user's login --------------^       3. tokens
+//!                                                              4. access.http, asked the same
+//! ```
+//! The agent and `mtxfleet doorman` both listen at `access.doorman`, and Linux gives each question to one that lives: MediaMTX
+//! refuses whoever comes while nobody answers.
+
+#[doc(hidden)]
+pub mod fuzzing;
+mod jwt;
+pub mod password;
+mod rules;
+mod server;
+pub mod settings;
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
+
+use mtxfleet_config_reader::Credentials;
+use mtxfleet_node::verdict::kinds;
+use mtxfleet_sys::figures;
+use mtxfleet_sys::figures::Collector;
+use mtxfleet_sys::last_error::{Finder, LastError};
+use mtxfleet_wire::{Attempt, Mono, NodeId, Refusals};
+use reqwest::StatusCode;
+use reqwest::header::CONTENT_TYPE;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use url::Url;
+
+use self::rules::User;
+
+pub use mediamtx_config::Network;
+pub use server::DoormanServer;
+pub use settings::{Access, Tokens};
+
+/// MediaMTX gives the whole answer 10 s by default (`readTimeout`).
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+
+/// A login server that did not answer is said to be away for so long: whom it kept out tries again sooner.
+const AWAY_FOR: Duration = Duration::from_secs(300);
+
+/// Passwords tried at the same time: each takes some milliseconds of a core, and 4 MiB.
+const TRIED_AT_ONCE: usize = 4;
+
+/// The same of those that are shown to the agent itself, for recordings: MediaMTX's questions do not wait behind these.
+const TRIED_HERE: usize = 2;
+
+/// What MediaMTX asks a login server (its page Authentication); what else stands there is passed on.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Question {
+    #[serde(default)]
+    pub ip: String,
+    #[serde(default)]
+    pub user: String,
+    #[serde(default)]
+    pub password: String,
+    #[serde(default)]
+    pub token: String,
+    pub action: String,
+    #[serde(default)]
+    pub path: String,
+    #[serde(flatten)]
+    pub rest: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Question {
+    fn address(&self) -> Option<IpAddr> {
+        self.ip.parse().ok()
+    }
+}
+
+/// Answers.
+#[derive(Debug)]
+pub struct Doorman {
+    rules: RwLock<Arc<Rules>>,
+    client: reqwest::Client,
+    /// For keys of tokens, which may lie behind a proxy.
+    jwks: reqwest::Client,
+    places: Arc<Semaphore>,
+    places_here: Arc<Semaphore>,
+    counts: Counts,
+    refusals: Mutex<Refusals>,
+    began: Instant,
+}
+
+/// What the configuration says now.
+#[derive(Debug, Default)]
+struct Rules {
+    fleet: Vec<Credentials>,
+    users: Vec<User>,
+    guards: bool,
+    tokens: Option<(Tokens, Arc<jwt::Tokens>)>,
+    http: Option<(Url, Arc<LastError>)>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    allowed: AtomicU64,
+    refused: AtomicU64,
+    /// Refused, since the login server did not answer.
+    unanswered: AtomicU64,
+}
+
+impl Doorman {
+    /// `access`: `None` without `[access]`. `fleet` is good for what members do.
+    ///
+    /// # Errors
+    /// When there can be no HTTP client.
+    pub fn new(access: Option<&Access>, fleet: Vec<Credentials>) -> reqwest::Result<Self> {
+        let builder = || reqwest::Client::builder().timeout(ANSWER_WITHIN);
+        // Who is sent on to a page for logging in is not let in, although that page answers 200. No proxy is told passwords.
+        let client = builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build()?;
+        let doorman = Self {
+            rules: RwLock::default(),
+            client,
+            jwks: builder().build()?,
+            places: Arc::new(Semaphore::new(TRIED_AT_ONCE)),
+            places_here: Arc::new(Semaphore::new(TRIED_HERE)),
+            counts: Counts::default(),
+            refusals: Mutex::default(),
+            began: Instant::now(),
+        };
+        doorman.follow(access, fleet);
+        Ok(doorman)
+    }
+
+    /// Answers by these from now on; without `[access]` everybody is a user. Who is connected stays.
+    pub fn follow(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
+        let (guards, open, before) = (access.is_some(), Access::of_everybody(), self.rules());
+        let access = access.unwrap_or(&open);
+        // Keys that were fetched stay good while their server is away.
+        let tokens = access.tokens.clone().map(|tokens| match &before.tokens {
+            Some(same) if same.0 == tokens => same.clone(),
+            _ => (tokens.clone(), Arc::new(jwt::Tokens::new(tokens, self.jwks.clone()))),
+        });
+        let http = access.http.clone().map(|url| match &before.http {
+            Some(same) if same.0 == url => same.clone(),
+            _ => (url, Arc::default()),
+        });
+        let rules = Rules { fleet, users: access.users.iter().map(User::from).collect(), guards, tokens, http };
+        *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+    }
+
+    fn rules(&self) -> Arc<Rules> {
+        Arc::clone(&self.rules.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Whether this login, whatever its password, may do this once nobody gets in without one. Whom a login server knows nobody can say.
+    pub fn knows(&self, question: &Question) -> bool {
+        let rules = self.rules();
+        let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && !question.user.is_empty();
+        is_elsewhere || self.has_user(question)
+    }
+
+    fn has_user(&self, question: &Question) -> bool {
+        self.rules().users.iter().any(|user| !user.is_anybody() && user.may(question))
+    }
+
+    pub fn lets_anybody(&self) -> bool {
+        self.rules().users.iter().any(User::is_anybody)
+    }
+
+    /// There is `[access]`. Who may watch without it may not play recordings.
+    pub fn guards(&self) -> bool {
+        self.rules().guards
+    }
+
+    /// What MediaMTX asks.
+    pub async fn allows(&self, question: &Question) -> bool {
+        self.answer(question, false).await
+    }
+
+    /// What the agent asks, of who wants recordings from it. How long that takes does not tell which names there are.
+    pub async fn allows_here(&self, question: &Question) -> bool {
+        self.answer(question, true).await
+    }
+
+    async fn answer(&self, question: &Question, is_here: bool) -> bool {
+        // MediaMTX's API and figures are the agent's alone, whatever a login server says of those it never heard of.
+        if !matches!(question.action.as_str(), "publish" | "read" | "playback") {
+            return self.is_member(question);
+        }
+        let allows = self.is_member(question)
+            || self.is_user(question, is_here).await
+            || self.has_token(question).await
+            || self.is_known_elsewhere(question).await;
+        let count = if allows { &self.counts.allowed } else { &self.counts.refused };
+        count.fetch_add(1, Ordering::Relaxed);
+        if !is_here {
+            let Question { ip: address, action, path: stream, user, .. } = question;
+            let wrong =
+                (!allows).then(|| if self.has_user(question) { "with a wrong password" } else { "who may not" });
+            let attempt = Attempt { address, publishes: action == "publish", stream, user };
+            self.refusals().note(Mono(self.began.elapsed()), attempt, wrong);
+        }
+        allows
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, Refusals> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Members read each other's streams; API, metrics and playback are for the agent of the same machine.
+    fn is_member(&self, question: &Question) -> bool {
+        let is_here = || question.address().is_some_and(|address| address.to_canonical().is_loopback());
+        let may = match question.action.as_str() {
+            "read" => true,
+            "api" | "metrics" | "playback" => is_here(),
+            _ => false,
+        };
+        let is = |member: &Credentials| {
+            member.user == question.user && password::same(member.password.as_bytes(), question.password.as_bytes())
+        };
+        may && self.rules().fleet.iter().any(is)
+    }
+
+    async fn is_user(&self, question: &Question, is_here: bool) -> bool {
+        let Rules { users, .. } = &*self.rules();
+        let places = if is_here { &self.places_here } else { &self.places };
+        let is = async |hashed: String| {
+            let given = question.password.clone();
+            let Ok(place) = Arc::clone(places).acquire_owned().await else { return false };
+            let tried = tokio::task::spawn_blocking(move || {
+                // Also when who asked has gone.
+                let _place = place;
+                password::is(&hashed, &given)
+            });
+            tried.await.unwrap_or(false)
+        };
+        let mut is_known = false;
+        for user in users.iter().filter(|user| user.may(question)) {
+            let Some(hashed) = &user.password else { return true };
+            is_known = true;
+            if is(hashed.clone()).await {
+                return true;
+            }
+        }
+        let any = users.iter().find_map(|user| user.password.as_ref());
+        if let Some(hashed) = any.filter(|_| is_here && !is_known && !question.password.is_empty()) {
+            is(hashed.clone()).await;
+        }
+        false
+    }
+
+    async fn has_token(&self, question: &Question) -> bool {
+        match &self.rules().tokens {
+            Some((_, tokens)) if !question.token.is_empty() => tokens.allow(question).await,
+            _ => false,
+        }
+    }
+
+    async fn is_known_elsewhere(&self, question: &Question) -> bool {
+        let Some((http, last_error)) = self.rules().http.clone() else { return false };
+        let Ok(body) = serde_json::to_vec(question) else { return false };
+        let answer = self.client.post(http).header(CONTENT_TYPE, "application/json").body(body).send().await;
+        let answer = answer.and_then(|answer| match answer.status() {
+            // Of a proxy that does not reach it.
+            StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
+                answer.error_for_status()
+            }
+            _ => Ok(answer),
+        });
+        match answer {
+            Ok(answer) => {
+                last_error.note(None);
+                answer.status().is_success()
+            }
+            Err(error) => {
+                self.counts.unanswered.fetch_add(1, Ordering::Relaxed);
+                // Without its address, which may hold a secret.
+                let error = mtxfleet_wire::with_causes(&error.without_url());
+                tracing::warn!(error, "access.http does not answer: whoever it knows is refused");
+                last_error.note(Some(error));
+                false
+            }
+        }
+    }
+
+    /// What keeps out those who may come in.
+    pub fn finder(self: &Arc<Self>, node: NodeId) -> Finder {
+        let doorman = Arc::clone(self);
+        Box::new(move || {
+            let Rules { http, tokens, .. } = &*doorman.rules();
+            let of_http = http.as_ref().and_then(|(_, last_error)| last_error.lately(AWAY_FOR));
+            let of_tokens = tokens.as_ref().and_then(|(_, tokens)| tokens.last_error.lately(AWAY_FOR));
+            let away = [("http", of_http), ("jwks", of_tokens)];
+            let whys = away.into_iter().filter_map(|(key, why)| Some(format!("access.{key}: {}", why?)));
+            let away = kinds::LOGIN_SERVER_AWAY.found_for(&node, whys);
+            let refused = doorman.refusals().often(Mono(doorman.began.elapsed())).into_iter();
+            away.into_iter()
+                .chain(refused.map(|refusal| kinds::LOGIN_REFUSED.found(refusal.stream, refusal.why)))
+                .collect()
+        })
+    }
+
+    /// How many were let in.
+    pub fn collector(self: &Arc<Self>) -> Collector {
+        let doorman = Arc::clone(self);
+        Box::new(move || {
+            let Counts { allowed, refused, unanswered } = &doorman.counts;
+            let figure = |count: &AtomicU64| count.load(Ordering::Relaxed) as f64;
+            vec![
+                ANSWERS.labelled(&[("answer", "allowed")], figure(allowed)),
+                ANSWERS.labelled(&[("answer", "refused")], figure(refused)),
+                UNANSWERED.sample(figure(unanswered)),
+            ]
+        })
+    }
+}
+
+figures! {
+    FIGURES;
+    counter ANSWERS = "mtxfleet_access_answers_total",
+        "Logins that this agent was asked about by `[access]`. RTSP clients ask once without any, and are \
+         refused; so is, every 30 s while a node drains, a balancer that opens streams for viewers of HLS. \
+         Labels: `answer`: `allowed`, `refused`.";
+    counter UNANSWERED = "mtxfleet_access_unanswered_total", "Refused since `access.http` did not answer.";
+}
+
+#[cfg(test)]
+mod tests;

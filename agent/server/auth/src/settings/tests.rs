@@ -1,0 +1,91 @@
+use mediamtx_config::{Action, Auth, User};
+use mtxfleet_config_reader::section;
+use mtxfleet_wire::Role;
+
+use super::{Access, access};
+
+const HASH: &str = "sha256:6nHCWnpgIka0w5gkuFVniJSpb0O7m3ExnDlwCh4EUiI=";
+
+fn parsed(text: &str) -> Result<Option<Access>, String> {
+    let read = section::read(text, "agent.toml", |root| access(&root.table("access"), false));
+    read.map_err(|errors| errors.to_string())
+}
+
+fn users(access: &str, role: Role) -> Vec<User> {
+    match parsed(access).unwrap().unwrap().auth(role) {
+        Auth::Internal { users } => users,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn users_are_told_to_mediamtx_by_role_and_stream() {
+    let text = format!(
+        "[access]\n[[access.user]]\nname = \"gate\"\npassword = \"{HASH}\"\npublish = [\"gate.1\"]\nwatch = [\"site/*.b\", \"x\"]\n\
+         [[access.user]]\nname = \"camera\"\npassword = \"{HASH}\"\npublish = [\"*\"]\n"
+    );
+    let paths = |user: &User, action| {
+        let of_action = user.permissions.iter().filter(move |permission| permission.action == action);
+        of_action.map(|permission| permission.path.clone()).collect::<Vec<_>>()
+    };
+    let [gate, camera] = &users(&text, Role::Ingestion)[..] else { panic!("two users") };
+    assert_eq!((gate.user.as_str(), gate.password.as_str()), ("gate", HASH));
+    assert_eq!(paths(gate, Action::Publish), ["gate.1"]);
+    assert_eq!(paths(gate, Action::Read), ["~^site/.*\\.b$", "x"]);
+    assert_eq!(paths(camera, Action::Publish), [""], "all");
+    let [gate] = &users(&text, Role::Distribution)[..] else { panic!("nobody publishes there") };
+    assert!(paths(gate, Action::Publish).is_empty() && paths(gate, Action::Read).len() == 2);
+}
+
+#[test]
+fn no_network_holds_a_balancer_which_everybody_comes_from() {
+    let anybody = "[[access.user]]\nnetworks = [\"10.0.0.0/30\"]\nwatch = [\"*\"]\n";
+    let seen = |balancers: &str| users(&format!("[access]\nbalancers = {balancers}\n{anybody}"), Role::Distribution);
+    let [user] = &seen("[\"10.0.0.1\"]")[..] else { panic!("one") };
+    assert_eq!((user.user.as_str(), &user.ips[..]), ("any", &["10.0.0.0/32".to_owned(), "10.0.0.2/31".to_owned()][..]));
+    assert_eq!(seen("[]")[0].ips, ["10.0.0.0/30"]);
+    // An empty list would be everybody to MediaMTX.
+    let swallowed = parsed(&format!("[access]\nbalancers = [\"10.0.0.0/8\"]\n{anybody}")).unwrap_err();
+    assert!(swallowed.contains("nothing but load balancers"), "{swallowed}");
+    let hidden = parsed(&format!("[access]\n{anybody}")).unwrap_err();
+    assert!(hidden.contains("a load balancer hides where clients come from"), "{hidden}");
+}
+
+#[test]
+fn a_user_without_name_and_networks_that_may_publish_is_warned_of() {
+    let open = |user: &str| {
+        let access = parsed(&format!("[access]\nbalancers = []\n[[access.user]]\n{user}")).unwrap();
+        access.unwrap().lets_anybody(Action::Publish)
+    };
+    assert!(open("publish = [\"*\"]\n"));
+    assert!(!open("watch = [\"*\"]\n"));
+    assert!(!open("networks = [\"10.0.0.0/8\"]\npublish = [\"*\"]\n"));
+    assert!(!open(&format!("name = \"gate\"\npassword = \"{HASH}\"\npublish = [\"*\"]\n")));
+}
+
+#[test]
+fn what_lets_nobody_in_or_is_unclear_is_an_error() {
+    assert!(parsed("").unwrap().is_none());
+    let cases = [
+        ("[access]\n", "nobody could publish or watch"),
+        ("[access]\njwt_issuer = \"x\"\nhttp = \"http://h/\"\n", "does nothing without jwks"),
+        ("[access]\ndoorman = \"0.0.0.0:1\"\nhttp = \"http://h/\"\n", "not on loopback"),
+        ("[[access.user]]\nname = \"a\"\nwatch = [\"*\"]\n", "access.user.name: stands without password"),
+        ("[[access.user]]\nname = \"fleet\"\nwatch = [\"*\"]\n", "a meaning of its own"),
+        ("[[access.user]]\nname = \"a\"\npassword = \"secret\"\nwatch = [\"*\"]\n", "mtxfleet hash-password"),
+        ("[[access.user]]\nwatch = [\"a b\"]\n", "names no stream"),
+        ("[[access.user]]\n", "may do nothing"),
+    ];
+    for (text, wanted) in cases {
+        let said = parsed(text).unwrap_err();
+        assert!(said.contains(wanted) && !said.contains("secret"), "{text}: {said}");
+    }
+}
+
+#[test]
+fn beside_a_login_server_or_tokens_mediamtx_asks_the_agent() {
+    for one in ["http = \"http://login.example/\"", "jwks = \"https://id.example/jwks\""] {
+        let access = parsed(&format!("[access]\n{one}\n")).unwrap().unwrap();
+        assert!(matches!(access.auth(Role::Distribution), Auth::Agent { address } if address == access.doorman));
+    }
+}

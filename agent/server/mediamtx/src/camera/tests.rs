@@ -1,0 +1,130 @@
+//! Against cameras that say one thing each, and against MediaMTX as a camera.
+
+use mtxfleet_config_reader::ClusterKey;
+use mtxfleet_node::inventory::Inventory;
+use mtxfleet_test_support::real_server::{RealServer, wait_for};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+
+use super::*;
+
+const SDP: &str =
+    "v=0\r\ns=Hof \u{fffd}st\r\nm=audio 0 RTP/AVP 0\r\na=control:t0\r\nm=video 0 RTP/AVP 96\r\na=control:t1\r\n";
+
+fn camera(url: &str, more: &str) -> std::sync::Arc<Camera> {
+    let text = format!("[[camera]]\nname = \"gate\"\nurl = \"{url}\"\n{more}\n");
+    let inventory = Inventory::parse(&text, "cameras.toml", &ClusterKey::new([7; 32])).expect("valid");
+    assert!(inventory.problems.is_empty(), "{}", inventory.problems.first());
+    inventory.cameras.values().next().expect("one").clone()
+}
+
+const LOGIN: &str = "user = \"viewer\"\npassword = \"p@ss:w%41rd\"";
+
+/// Answers each request with the next of these, and gives all requests back.
+async fn says(answers: Vec<String>) -> (String, tokio::task::JoinHandle<Vec<String>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let url = format!("rtsp://{}/live?x=1", listener.local_addr().expect("bound"));
+    let task = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.expect("asked");
+        let mut requests = Vec::new();
+        for answer in answers {
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                if stream.read_buf(&mut request).await.expect("read") == 0 {
+                    return requests;
+                }
+            }
+            requests.push(String::from_utf8(request).expect("text"));
+            stream.write_all(answer.as_bytes()).await.expect("written");
+        }
+        requests
+    });
+    (url, task)
+}
+
+fn described() -> String {
+    format!("RTSP/1.0 200 OK\r\ncontent-length: {}\r\nContent-Base: rtsp://cam/live/\r\n\r\n{SDP}", SDP.len())
+}
+
+fn status(status: &str) -> String {
+    format!("RTSP/1.0 {status}\r\nCSeq: 1\r\n\r\n")
+}
+
+#[tokio::test]
+async fn each_answer_of_a_camera_has_its_reason() {
+    let cases = [
+        (vec![status("404 Not Found")], Err(CameraFault::NoSuchStream)),
+        (vec![status("401 Unauthorized")], Err(CameraFault::Password)),
+        (vec![status("403 Forbidden")], Err(CameraFault::Forbidden)),
+        (vec![status("453 Not Enough Bandwidth")], Err(CameraFault::Busy)),
+        (vec![status("500 Internal Server Error")], Err(CameraFault::Other)),
+        (vec!["HTTP/1.1 400 Bad Request\r\n\r\n".to_owned()], Err(CameraFault::NotRtsp)),
+        (vec![String::new()], Err(CameraFault::NoAnswer)),
+        (vec![described(), status("461 Unsupported Transport")], Err(CameraFault::NoTcp)),
+        (vec![described(), status("200 OK\r\nTransport: RTP/AVP;unicast;server_port=9-10")], Err(CameraFault::NoTcp)),
+        (vec![described(), status("200 OK")], Ok(())),
+        (vec![status("302 Found")], Ok(())),
+    ];
+    for (answers, expected) in cases {
+        let (url, task) = says(answers.clone()).await;
+        assert_eq!(ask(&camera(&url, "")).await, expected, "{answers:?}");
+        task.await.expect("no panic");
+    }
+    let (url, _task) = says(vec![described(), status("461 Unsupported Transport")]).await;
+    assert_eq!(ask(&camera(&url, "transport = \"udp\"")).await, Err(CameraFault::NoUdp));
+}
+
+#[tokio::test]
+async fn a_login_is_tried_once_and_as_the_camera_wants_it() {
+    let challenge = "RTSP/1.0 401 Unauthorized\r\nWWW-Authenticate: Basic realm=\"x\"\r\n\
+                     WWW-Authenticate: Digest realm=\"x\", nonce=\"1\"\r\n\r\n";
+    let (url, task) = says(vec![challenge.to_owned(), challenge.to_owned(), status("200 OK")]).await;
+    assert_eq!(ask(&camera(&url, LOGIN)).await, Err(CameraFault::Password));
+    let requests = task.await.expect("no panic");
+    let logins: Vec<bool> = requests.iter().map(|request| request.contains("Authorization: Digest ")).collect();
+    assert_eq!(logins, [false, true], "{requests:?}");
+
+    let (url, task) = says(vec![challenge.to_owned(), described(), status("200 OK")]).await;
+    assert_eq!(ask(&camera(&url, LOGIN)).await, Ok(()));
+    let requests = task.await.expect("no panic");
+    assert!(requests[2].starts_with("SETUP rtsp://cam/live/t1 RTSP/1.0\r\n"), "the picture: {requests:?}");
+}
+
+#[tokio::test]
+async fn a_user_is_named_as_mediamtx_does_and_a_challenge_that_cannot_be_read_costs_no_login() {
+    let asks = |realm: &str| {
+        let challenge = format!("Digest realm=\"{realm}\", nonce=\"1\"");
+        status(&format!("401 Unauthorized\r\nWWW-Authenticate: {challenge}"))
+    };
+    let login = "user = \"Büro\"\npassword = \"x\"";
+    let (url, task) = says(vec![asks("x"), described(), status("200 OK")]).await;
+    let (odd, odd_task) = says(vec![asks("Büro"), described()]).await;
+    let (camera, odd) = (camera(&url, login), camera(&odd, login));
+    assert_eq!(tokio::join!(ask(&camera), ask(&odd)), (Ok(()), Err(CameraFault::Other)));
+    let requests = task.await.expect("no panic");
+    assert!(requests[1].contains("Authorization: Digest username=\"Büro\", realm=\"x\", "), "{requests:?}");
+    assert_eq!(odd_task.await.expect("no panic").len(), 1);
+}
+
+#[tokio::test]
+async fn a_port_without_listener_refuses() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let url = format!("rtsp://{}/live", listener.local_addr().expect("bound"));
+    drop(listener);
+    assert_eq!(ask(&camera(&url, "")).await, Err(CameraFault::Refused));
+}
+
+#[tokio::test]
+async fn mediamtx_as_a_camera_answers_as_it_would_another_mediamtx() {
+    let users = "authInternalUsers:\n- user: any\n  permissions: [{action: publish}, {action: api}]\n\
+                 - user: viewer\n  pass: 'p@ss.word'\n  permissions: [{action: read}]\npaths:\n  all_others:\n";
+    let Some(server) = RealServer::start("why a camera delivers nothing", users).await else { return };
+    let login = "user = \"viewer\"\npassword = \"p@ss.word\"";
+    let _picture = server.publish("live");
+    let url = |path: &str| format!("rtsp://{}/{path}", server.rtsp);
+    wait_for("the picture", async || ask(&camera(&url("live"), login)).await == Ok(())).await;
+    let wrong = "user = \"viewer\"\npassword = \"other\"";
+    assert_eq!(ask(&camera(&url("live"), wrong)).await, Err(CameraFault::Password));
+    assert_eq!(ask(&camera(&url("live"), "")).await, Err(CameraFault::Password));
+    assert_eq!(ask(&camera(&url("nothing"), login)).await, Err(CameraFault::NoSuchStream));
+}

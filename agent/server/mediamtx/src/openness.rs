@@ -1,0 +1,133 @@
+//! How open the server is, to whom and through what: what it says of itself, whoever wrote its file.
+
+use mtxfleet_config_reader::FLEET_USER;
+use mtxfleet_node::server::sample::{Open, OwnFile};
+use mtxfleet_wire::{Rtsps, pem_of};
+use serde::Deserialize;
+
+use super::client::Client;
+use super::settings::FLEET_PEM;
+
+/// The keys that matter, as of v1.20.1.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Global {
+    auth_method: String,
+    auth_internal_users: Option<Vec<User>>,
+    #[serde(rename = "authHTTPExclude")]
+    auth_http_exclude: Option<Vec<Permission>>,
+    #[serde(rename = "authJWTExclude")]
+    auth_jwt_exclude: Option<Vec<Permission>>,
+    #[serde(default)]
+    rtsp_encryption: String,
+    #[serde(default)]
+    rtsps_address: String,
+    #[serde(default)]
+    rtsp_server_cert: String,
+    #[serde(default)]
+    hls_server_cert: String,
+    #[serde(default)]
+    webrtc_server_cert: String,
+    #[serde(default)]
+    rtmp_server_cert: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct User {
+    user: String,
+    ips: Option<Vec<String>>,
+    permissions: Option<Vec<Permission>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Permission {
+    action: String,
+}
+
+/// As far as the global settings say it; `None`: they cannot be read.
+pub(super) async fn read(client: &mut Client) -> Option<OwnFile> {
+    let global: Global = serde_json::from_slice(client.get("/v3/config/global/get").await.ok()??).ok()?;
+    let for_players = [&global.hls_server_cert, &global.webrtc_server_cert, &global.rtmp_server_cert];
+    Some(OwnFile {
+        open: Some(Open { publish: global.lets_anybody("publish"), watch: global.lets_anybody("read") }),
+        lacks_fleet: global.lacks_fleet(),
+        tls_only_at: global.tls_only_at(),
+        rtsps: global.rtsps().await,
+        players_by_tls: for_players.iter().any(|file| file.rsplit('/').next() == Some(FLEET_PEM)),
+        ..OwnFile::default()
+    })
+}
+
+impl Global {
+    fn tls_port(&self) -> Option<u16> {
+        let port = self.rtsps_address.rsplit_once(':')?.1.parse().ok()?;
+        ["optional", "strict"].contains(&self.rtsp_encryption.as_str()).then_some(port)
+    }
+
+    fn tls_only_at(&self) -> Option<u16> {
+        self.tls_port().filter(|_| self.rtsp_encryption == "strict")
+    }
+
+    /// By its file, which it follows: a handshake would stand in its log each time.
+    async fn rtsps(&self) -> Option<Rtsps> {
+        let port = self.tls_port()?;
+        let pem = pem_of(tokio::fs::read(&self.rtsp_server_cert).await.ok()?);
+        Some(Rtsps { port, fingerprint: mtxfleet_tls::fingerprints(&pem).next()? })
+    }
+
+    /// Beside a login server, or tokens, its users count for nothing.
+    fn lacks_fleet(&self) -> bool {
+        self.auth_method == "internal" && !self.auth_internal_users.iter().flatten().any(|user| user.user == FLEET_USER)
+    }
+
+    fn lets_anybody(&self, action: &str) -> bool {
+        let may = |permissions: &Option<Vec<Permission>>| {
+            permissions.iter().flatten().any(|permission| permission.action == action)
+        };
+        match self.auth_method.as_str() {
+            "internal" => self.auth_internal_users.iter().flatten().any(|user| {
+                user.user == "any" && user.ips.as_ref().is_none_or(Vec::is_empty) && may(&user.permissions)
+            }),
+            "http" => may(&self.auth_http_exclude),
+            _ => may(&self.auth_jwt_exclude),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn anybody_publishes_where_no_login_and_no_network_is_asked_for() {
+        let says = |text: &str| serde_json::from_str::<Global>(text).unwrap().lets_anybody("publish");
+        let users = |user: &str| says(&format!("{{\"authMethod\":\"internal\",\"authInternalUsers\":[{user}]}}"));
+        let publish = r#""permissions":[{"action":"read"},{"action":"publish","path":""}]"#;
+        assert!(users(&format!("{{\"user\":\"any\",\"ips\":[],{publish}}}")));
+        assert!(users(&format!("{{\"user\":\"any\",\"ips\":null,{publish}}}")));
+        assert!(!users(&format!("{{\"user\":\"any\",\"ips\":[\"10.0.0.0/8\"],{publish}}}")));
+        assert!(!users(&format!("{{\"user\":\"camera\",\"ips\":[],{publish}}}")));
+        assert!(!users(r#"{"user":"any","ips":[],"permissions":[{"action":"read"}]}"#));
+        assert!(!says(r#"{"authMethod":"http","authHTTPExclude":[]}"#));
+        assert!(says(r#"{"authMethod":"http","authHTTPExclude":[{"action":"publish"}]}"#));
+        assert!(!says(r#"{"authMethod":"jwt"}"#));
+    }
+
+    #[test]
+    fn a_file_that_was_not_rendered_does_not_know_the_fleets_own_user() {
+        let lacks = |method: &str, user: &str| {
+            let text = format!(r#"{{"authMethod":"{method}","authInternalUsers":[{{"user":"{user}"}}]}}"#);
+            serde_json::from_str::<Global>(&text).unwrap().lacks_fleet()
+        };
+        assert!(lacks("internal", "any") && !lacks("internal", "fleet") && !lacks("http", "any"));
+    }
+
+    #[test]
+    fn a_server_without_plain_rtsp_is_known_by_its_other_port() {
+        let at = |encryption: &str| {
+            let text = format!(r#"{{"authMethod":"jwt","rtspEncryption":"{encryption}","rtspsAddress":":8322"}}"#);
+            serde_json::from_str::<Global>(&text).unwrap().tls_only_at()
+        };
+        assert_eq!((at("strict"), at("optional"), at("no")), (Some(8322), None, None));
+    }
+}

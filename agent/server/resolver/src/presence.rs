@@ -1,0 +1,131 @@
+//! Whether an owner has a stream at this very moment. Gossip says it within a second; a camera that restarts is away for less,
+//! and MediaMTX waits for 5 s when it was sent to an owner without the stream (v1.20.1).
+
+use std::io;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use mtxfleet_ai_client::{Tls, Trust};
+use mtxfleet_config_reader::Credentials;
+use mtxfleet_mediamtx::checks::speaks_tls;
+use mtxfleet_mediamtx::rtsp::{Connection, Unanswered};
+use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_wire::{NodeId, StreamName};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::vouched::Vouched;
+
+/// Servers say at once that they do not have a stream.
+const ANSWER: Duration = Duration::from_secs(1);
+
+/// What a server's death looks like to who is connected. A certificate that is not trusted is another error.
+const HUNG_UP: [io::ErrorKind; 3] =
+    [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
+
+/// Judges certificates as MediaMTX does, which is sent there: the login is told to nobody whom that would not read from. `None`
+/// where this machine has no authorities.
+static TRUSTED: LazyLock<Option<Tls>> = LazyLock::new(|| Tls::new(&Trust::Machine, "localhost").ok());
+
+/// How an owner is to be asked for a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    Lacks,
+    /// As far as is known: one that is slow to answer, or wants another login, may have it.
+    Has,
+    /// The same, of one that speaks through TLS only.
+    HasThroughTls,
+}
+
+/// The request by which an owner is asked.
+struct Describe {
+    url: String,
+    headers: String,
+}
+
+pub(super) async fn ask(owner: &StreamOwner, stream: &StreamName, node: &NodeId, login: &Credentials) -> Presence {
+    let describe = Describe {
+        url: format!("rtsp://{}/{stream}?pull={node}", owner.rtsp),
+        headers: format!("Accept: application/sdp\r\nAuthorization: {}\r\n", login.basic()),
+    };
+    let vouched = Vouched::of(owner);
+    let rtsp = vouched.as_ref().map_or(&owner.rtsp, |vouched| &vouched.address);
+    // MediaMTX would not get through either: until its death is known, a dead owner is one that has lost the stream.
+    let Ok(Ok(server)) = timeout(ANSWER, TcpStream::connect(rtsp)).await else { return Presence::Lacks };
+    if let Some(vouched) = &vouched {
+        return ask_through_tls(server, rtsp, &describe, vouched.tls().ok().as_ref()).await;
+    }
+    if owner.tls {
+        return ask_through_tls(server, rtsp, &describe, TRUSTED.as_ref()).await;
+    }
+    match timeout(ANSWER, says_not_found(server, rtsp, &describe)).await {
+        Ok(Ok(true)) => Presence::Lacks,
+        // An agent of an older release does not say so of its server.
+        Ok(Err(_)) if speaks_tls(rtsp).await => Presence::HasThroughTls,
+        // It died in between: its system had accepted the connection.
+        Ok(Err(_)) => Presence::Lacks,
+        Ok(Ok(false)) | Err(_) => Presence::Has,
+    }
+}
+
+async fn ask_through_tls(server: TcpStream, rtsp: &str, describe: &Describe, trusted: Option<&Tls>) -> Presence {
+    let host = rtsp.rsplit_once(':').map_or(rtsp, |(host, _)| host);
+    let Some(tls) = trusted.and_then(|tls| tls.for_host(host).ok()) else { return Presence::HasThroughTls };
+    let asked = async { says_not_found(tls.wrap(server).await?, rtsp, describe).await };
+    match timeout(ANSWER, asked).await {
+        Ok(Ok(true)) => Presence::Lacks,
+        Ok(Err(Unanswered::Broken(error))) if HUNG_UP.contains(&error.kind()) => Presence::Lacks,
+        _ => Presence::HasThroughTls,
+    }
+}
+
+async fn says_not_found(
+    server: impl AsyncRead + AsyncWrite + Unpin,
+    rtsp: &str,
+    describe: &Describe,
+) -> Result<bool, Unanswered> {
+    let mut server = Connection::new(server);
+    // Whoever wants TLS hangs up here, before a password goes out in clear.
+    server.ask("OPTIONS", &format!("rtsp://{rtsp}/"), "").await?;
+    let answer = server.ask("DESCRIBE", &describe.url, &describe.headers).await?;
+    // The second where a hand-written file has no `all_others`: nothing is configured while the camera is asked in MediaMTX's place.
+    Ok(matches!(answer.status, 404 | 400))
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_test_support::real_server::{RealServer, wait_for};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_owner_lacks_a_camera_also_where_its_file_has_no_path_for_it() {
+        let what = "an owner with a file that names its paths";
+        let Some(server) = RealServer::start(what, "paths:\n  own:\n").await else { return };
+        let rtsp = server.rtsp.to_string();
+        let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
+        let lacks = async || match TcpStream::connect(&rtsp).await {
+            Ok(server) => says_not_found(server, &rtsp, &describe).await.is_ok_and(|lacks| lacks),
+            Err(_) => false,
+        };
+        wait_for("an answer", lacks).await;
+    }
+
+    #[tokio::test]
+    async fn an_owner_that_speaks_tls_only_says_that_it_lacks_a_stream_to_who_trusts_it() {
+        let Some((_server, at)) = RealServer::with_tls("an owner that is asked through TLS").await else { return };
+        let rtsp = at.to_string();
+        let describe = Describe { url: format!("rtsp://{rtsp}/cam1"), headers: String::new() };
+        let trusting = Tls::of_this_machine().expect("with any certificate");
+        let ask = async |trust: &Tls| {
+            let server = TcpStream::connect(&rtsp).await.expect("it listens");
+            ask_through_tls(server, &rtsp, &describe, Some(trust)).await
+        };
+        let lacks = async || ask(&trusting).await == Presence::Lacks;
+        // On a busy machine an answer may come too late to count.
+        wait_for("an answer", lacks).await;
+        let other = Tls::new(&Trust::Certificate("00".repeat(32)), "localhost").expect("valid");
+        assert_eq!(ask(&other).await, Presence::HasThroughTls);
+    }
+}

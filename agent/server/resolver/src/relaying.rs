@@ -1,0 +1,82 @@
+//! Streams served to MediaMTX here, instead of an address to pull them from: each is read from its owner, and followed.
+
+use std::io;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use mtxfleet_ai_client::{Credentials, Entrance, Owner, Pass};
+use mtxfleet_fanout::{Source, SourceConfig};
+use mtxfleet_node::effect::StreamOwner;
+use mtxfleet_wire::StreamName;
+use tokio::sync::watch;
+
+use super::Shared;
+use super::owners::{Found, Own, Owners};
+use super::vouched::Vouched;
+
+/// `known` are the owners as the resolver knows them; this node itself is never read from.
+pub(super) fn source(
+    max_streams: usize,
+    Shared { settings, own, .. }: &Shared,
+    known: watch::Receiver<Owners>,
+) -> Source {
+    let (node, own) = (own.node.clone(), own.clone());
+    let login = Credentials { user: settings.login.user.clone(), password: settings.login.password.clone() };
+    let entrance = Arc::new(ToOwners { known: known.clone(), login: login.clone() });
+    let find = move |stream: &StreamName| {
+        let mut known = known.clone();
+        let first = owner_of(stream, &mut known, &own)?;
+        let (tell, owner) = watch::channel(Some(first));
+        tokio::spawn(follow(tell, known, own.clone(), stream.clone()));
+        Some(owner)
+    };
+    let config = SourceConfig { node, credentials: Some(login), entrance: Some(entrance), max_streams };
+    Source::new(config, Box::new(find))
+}
+
+/// To one that speaks TLS only, with a certificate that nobody vouches for, MediaMTX is sent.
+pub(super) const fn can_be_relayed(owner: &StreamOwner) -> bool {
+    !owner.tls || owner.rtsps.is_some()
+}
+
+/// Leads each leg through TLS where its owner offers that.
+#[derive(Debug)]
+struct ToOwners {
+    known: watch::Receiver<Owners>,
+    login: Credentials,
+}
+
+impl Entrance for ToOwners {
+    fn pass<'a>(&'a self, node: Option<&'a str>, _apart: bool) -> BoxFuture<'a, io::Result<Pass>> {
+        Box::pin(async move {
+            let owner = node.and_then(|rtsp| self.known.borrow().at(rtsp));
+            let owner = owner.ok_or_else(|| io::Error::other("it owns no stream any more"))?;
+            let rtsp = match Vouched::of(&owner) {
+                Some(vouched) => vouched.tunnel(()).await?.to_string(),
+                None => owner.rtsp,
+            };
+            Ok(Pass { rtsp, is_tunnel: owner.rtsps.is_some(), login: Some(self.login.clone()), query: String::new() })
+        })
+    }
+}
+
+fn owner_of(stream: &StreamName, known: &mut watch::Receiver<Owners>, own: &Own) -> Option<Owner> {
+    match known.borrow_and_update().find(stream, own) {
+        Found::At(owner) if can_be_relayed(&owner) => Some(Owner { node: owner.node, rtsp: owner.rtsp }),
+        Found::At(_) | Found::Own | Found::Nowhere => None,
+    }
+}
+
+/// Until the stream is closed, or the resolver is.
+async fn follow(tell: watch::Sender<Option<Owner>>, mut known: watch::Receiver<Owners>, own: Own, stream: StreamName) {
+    loop {
+        tokio::select! {
+            changed = known.changed() => if changed.is_err() {
+                return;
+            },
+            () = tell.closed() => return,
+        }
+        let now = owner_of(&stream, &mut known, &own);
+        tell.send_if_modified(|owner| std::mem::replace(owner, now) != *owner);
+    }
+}

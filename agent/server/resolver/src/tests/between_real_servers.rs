@@ -1,0 +1,164 @@
+use mtxfleet_mediamtx::{MediaMtx, MediaMtxSettings};
+use mtxfleet_node::server::sample::{Protocol, ServerSample, SessionState};
+use mtxfleet_sys::clock::Clock;
+use mtxfleet_test_support::real_server::{RealServer, find, free_address};
+
+use super::*;
+
+/// A resolver, the distribution server whose only path asks it, and an ingestion server.
+struct Site {
+    resolver: Resolver,
+    distribution: RealServer,
+    ingestion: RealServer,
+    clock: Clock,
+}
+
+impl Site {
+    /// `None` where something is not installed.
+    async fn start(what: &str) -> Option<Self> {
+        Self::with(start(|limits| limits.hold = Duration::from_secs(8)).await, what).await
+    }
+
+    async fn with(resolver: Resolver, what: &str) -> Option<Self> {
+        Self::of(resolver, what, "", "").await
+    }
+
+    /// With more settings of the ingestion server, and the certificate that the other trusts.
+    async fn of(resolver: Resolver, what: &str, more: &str, trusts: &str) -> Option<Self> {
+        find("ffmpeg", what)?;
+        let ingestion = RealServer::start(what, &format!("{more}paths:\n  all_others:\n")).await?;
+        let paths = format!(
+            "paths:\n  '~^(.+)$':\n    source: rtsp://{}/$G1\n    sourceOnDemand: yes\n    rtspTransport: tcp\n    \
+             sourceFingerprint: '{trusts}'\n",
+            resolver.local_addr()
+        );
+        let distribution = RealServer::start(what, &paths).await?;
+        Some(Self { resolver, distribution, ingestion, clock: Clock::start() })
+    }
+
+    async fn sample(&self, server: &RealServer) -> ServerSample {
+        let api = format!("http://{}", server.api).parse().unwrap();
+        let settings = MediaMtxSettings { api, credentials: None, timeout: Duration::from_secs(60) };
+        MediaMtx::new(settings).unwrap().sample(&self.clock).await.unwrap()
+    }
+
+    /// The camera delivers.
+    async fn is_published(&self, path: &str) {
+        wait_for("the camera", async || {
+            self.sample(&self.ingestion).await.paths.iter().any(|p| p.name == path && p.available)
+        })
+        .await;
+    }
+
+    /// A reader of the distribution server gets bytes.
+    async fn is_read(&self, path: &str) -> bool {
+        let sample = self.sample(&self.distribution).await;
+        sample.sessions.iter().any(|s| s.path == path && s.state == SessionState::Read && s.outbound_bytes > 10_000)
+    }
+}
+
+#[tokio::test]
+async fn a_reader_gets_media_from_the_owner_over_the_redirect() {
+    let Some(site) = Site::start("a 302 followed by the real MediaMTX").await else { return };
+    let _camera = site.ingestion.publish("site/cam1");
+    site.is_published("site/cam1").await;
+    site.resolver.set_owners(vec![owner("site/cam1", "i1", &site.ingestion.rtsp.to_string())]);
+    let _reader = site.distribution.read("site/cam1");
+    wait_for("media", async || site.is_read("site/cam1").await).await;
+    assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 1, ..Default::default() });
+    // The owner can tell the fleet's own pull from a viewer.
+    let sample = site.sample(&site.ingestion).await;
+    let pull = sample.sessions.iter().find(|s| s.state == SessionState::Read).unwrap();
+    assert_eq!(pull.query, "pull=d1");
+}
+
+/// While the cluster's key is replaced, the two servers have different certificates.
+#[tokio::test]
+async fn an_owner_is_read_through_tls_whether_or_not_mediamtx_trusts_its_certificate_and_never_with_another_one() {
+    let (what, folder) = ("TLS between nodes", tempfile::tempdir().unwrap());
+    let [shown, other] = [1, 2].map(|seed| mtxfleet_tls::Identity::of(&[seed; 32]));
+    let (pem, at) = (folder.path().join("fleet.pem").display().to_string(), free_address());
+    std::fs::write(&pem, shown.secret_pem()).unwrap();
+    let tls = format!("rtspEncryption: optional\nrtspsAddress: {at}\nrtspServerKey: {pem}\nrtspServerCert: {pem}\n");
+    let Some(site) = Site::of(start(|_| {}).await, what, &tls, &shown.fingerprint()).await else { return };
+    let streams = [("trusted", &shown, true), ("carried", &shown, false), ("forged", &other, false)];
+    let _cameras = streams.map(|(stream, ..)| site.ingestion.publish(stream));
+    let owners = streams.map(|(stream, vouched, is_trusted)| {
+        let (stream, owner) = owner(stream, "i1", &site.ingestion.rtsp.to_string());
+        let rtsps = Some(mtxfleet_wire::Rtsps { port: at.port(), fingerprint: vouched.fingerprint() });
+        (stream, StreamOwner { rtsps, is_trusted, ..owner })
+    });
+    site.resolver.set_owners(owners.into());
+    let mut readers = Vec::new();
+    for (stream, ..) in streams {
+        site.is_published(stream).await;
+        readers.push(site.distribution.read(stream));
+    }
+    wait_for("media", async || site.is_read("trusted").await && site.is_read("carried").await).await;
+    wait_for("the last reader to be refused", async || readers[2].has_ended()).await;
+    let sessions = site.sample(&site.ingestion).await.sessions;
+    let pulls: Vec<_> = sessions.iter().filter(|s| s.state == SessionState::Read).map(|s| s.protocol).collect();
+    assert_eq!(pulls, [Protocol::Rtsps; 2]);
+}
+
+#[tokio::test]
+async fn a_reader_who_came_before_its_owner_was_known_gets_media() {
+    let Some(site) = Site::start("a held question of the real MediaMTX").await else { return };
+    let _camera = site.ingestion.publish("cam1");
+    site.is_published("cam1").await;
+    let mut reader = site.distribution.read("cam1");
+    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
+    site.resolver.set_owners(vec![owner("cam1", "i1", &site.ingestion.rtsp.to_string())]);
+    wait_for("media", async || site.is_read("cam1").await).await;
+    assert!(!reader.has_ended());
+    assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 1, held: 1, ..Default::default() });
+}
+
+/// MediaMTX tries again after 5 s when an owner lacks a stream.
+#[tokio::test]
+async fn a_reader_who_comes_back_while_its_camera_restarts_is_sent_once() {
+    let Some(site) = Site::start("a camera that restarts, at the real MediaMTX").await else { return };
+    let camera = site.ingestion.publish("cam1");
+    site.is_published("cam1").await;
+    site.resolver.set_owners(vec![owner("cam1", "i1", &site.ingestion.rtsp.to_string())]);
+    let mut first = site.distribution.read("cam1");
+    wait_for("media", async || site.is_read("cam1").await).await;
+    drop(camera);
+    wait_for("the cut", async || first.has_ended()).await;
+    let mut back = site.distribution.read("cam1");
+    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
+    let _camera = site.ingestion.publish("cam1");
+    wait_for("media again", async || site.is_read("cam1").await).await;
+    assert!(!back.has_ended());
+    assert_eq!(site.resolver.counters(), ResolverCounters { redirects: 2, held: 1, ..Default::default() });
+}
+
+#[tokio::test]
+async fn its_own_stream_never_loops() {
+    let Some(site) = Site::start("a loop of the real MediaMTX").await else { return };
+    // The distribution node's own address, under another node's name, as a wrong report would give it; the address
+    // that the resolver knows as its own is another, so that only the node id is left to see it by.
+    site.resolver.set_owners(vec![owner("cam1", "d1", &site.distribution.rtsp.to_string())]);
+    let mut reader = site.distribution.read("cam1");
+    wait_for("a held question", async || site.resolver.counters().holding == 1).await;
+    wait_for("its end", async || site.resolver.counters().own >= 1).await;
+    wait_for("the reader's end", async || reader.has_ended()).await;
+    let counters = site.resolver.counters();
+    assert_eq!(counters.redirects, 0);
+    assert!(counters.held <= 3, "asked again and again: {counters:?}");
+}
+
+/// MediaMTX ends a source from which nothing comes for 10 s.
+#[tokio::test]
+async fn a_reader_who_comes_long_before_a_keyframe_is_not_cut_off_where_streams_are_relayed() {
+    let Some(site) = Site::with(relaying::relaying(10, |_| {}).await, "keyframes that are far apart").await else {
+        return;
+    };
+    let _camera = site.ingestion.publish_with_keyframes_every("cam1", Duration::from_secs(14));
+    site.is_published("cam1").await;
+    site.resolver.set_owners(vec![owner("cam1", "i1", &site.ingestion.rtsp.to_string())]);
+    let mut reader = site.distribution.read("cam1");
+    wait_for("media", async || reader.has_ended() || site.is_read("cam1").await).await;
+    assert!(!reader.has_ended());
+    assert_eq!(site.resolver.counters(), ResolverCounters { relayed: 1, ..Default::default() });
+}

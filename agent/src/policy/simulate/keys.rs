@@ -1,0 +1,89 @@
+//! The keys of a policy, as `--set` gives them: those of an agent's configuration, and some by shorter names.
+
+use crate::terminal::table::Table;
+use mtxfleet_leader::engine::Policy;
+
+use crate::policy::keys::KEYS;
+
+/// Names for what both roles have under names of their own, or what was first known by another one.
+const SHORT: [(&str, &[&str]); 3] = [
+    ("per_node", &["cameras_per_node", "readers_per_node"]),
+    ("bandwidth_per_node", &["inbound_per_node", "outbound_per_node"]),
+    ("assumed_lag", &["lag"]),
+];
+
+/// # Errors
+/// What is wrong, with the key; the policy is then as it was.
+pub(super) fn set(policy: &mut Policy, name: &str, text: &str) -> Result<(), String> {
+    if name == "dry_run" {
+        policy.dry_run = text.parse().map_err(|_| format!("dry_run: {text:?} is neither true nor false"))?;
+        return Ok(());
+    }
+    let itself = [name];
+    let names = SHORT.iter().find(|(short, _)| *short == name).map_or(&itself[..], |(_, names)| names);
+    let known = KEYS.iter().find(|key| names.contains(&key.name) && (names.len() == 1 || key.show(policy).is_some()));
+    match known {
+        Some(key) => key.set(policy, text).map_err(|problem| format!("{name}: {problem}")),
+        None => {
+            let names: Vec<_> = KEYS.iter().map(|known| known.name).collect();
+            Err(format!("{name}: no such key; there are {}", names.join(", ")))
+        }
+    }
+}
+
+/// Every key with its present value.
+pub(super) fn help(policy: &Policy) -> Table {
+    let mut table = Table::new(&["KEY", "DEFAULT", "MEANING"]);
+    for key in &KEYS {
+        if let Some(value) = key.show(policy) {
+            table.row(vec![key.name.to_owned(), value, key.meaning.to_owned()]);
+        }
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_leader::distribution_orchestrator::policy;
+    use mtxfleet_leader::ingestion_orchestrator;
+
+    use super::*;
+
+    #[test]
+    fn wrong_keys_and_values_are_named() {
+        let mut changed = policy();
+        assert!(
+            set(&mut changed, "headrom", "1").is_err_and(|why| why.contains("headrom") && why.contains("headroom"))
+        );
+        assert!(set(&mut changed, "up_window", "10").is_err_and(|why| why.contains("no unit")));
+        assert!(set(&mut changed, "min", "-1").is_err());
+        assert!(set(&mut changed, "cameras_per_node", "9").is_err_and(|why| why.contains("the other role")));
+        assert_eq!(changed, policy());
+        assert_eq!(set(&mut changed, "grow_step", "3"), Ok(()));
+        assert_eq!(changed.grow_step, Some(3));
+    }
+
+    #[test]
+    fn the_names_and_values_that_went_before_go_on_working() {
+        let (mut readers, mut cameras) = (policy(), ingestion_orchestrator::policy());
+        for changed in [&mut readers, &mut cameras] {
+            for (name, text) in [
+                ("per_node", "7"),
+                ("bandwidth_per_node", "5000000"),
+                ("assumed_lag", "9s"),
+                ("grow_step", "none"),
+                ("cpu_limit", "none"),
+                ("dry_run", "true"),
+                ("spare", "-0.5"),
+            ] {
+                assert_eq!(set(changed, name, text), Ok(()), "{name}");
+            }
+            let carried: Vec<f64> = changed.metrics.iter().map(|rule| rule.per_node).collect();
+            assert_eq!((carried, changed.lead.lag.as_secs()), (vec![7.0, 5e6], 9));
+            assert_eq!(
+                (changed.grow_step, changed.cpu_limit, changed.dry_run, changed.spare),
+                (None, None, true, -0.5)
+            );
+        }
+    }
+}

@@ -1,0 +1,184 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use mtxfleet_node::drain::Saved;
+use mtxfleet_node::health::availability::Availabilities;
+use mtxfleet_node::sizing::controls::SavedControls;
+use mtxfleet_wire::{Mono, Role, StreamName, Terms, UnixMillis};
+
+use super::*;
+use crate::availability_file::AvailabilityFile;
+use crate::state_file::{StateFile, next_generation};
+
+/// What an agent wrote whose files named nobody: `dist-1` drained, `dist-2` in service and protected.
+fn released(node: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state").join(node)
+}
+
+/// What `dist-1` wrote, drained, since files say whose they are.
+fn signed() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-2/dist-1")
+}
+
+/// The same while all machines of its role were being replaced.
+fn renewed() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-3/dist-1")
+}
+
+/// What `ingest-1` wrote ten seconds after its only camera had gone, since it is kept when a camera was there.
+fn missing() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-4/ingest-1")
+}
+
+/// What `i-1` wrote, drained, since the folder says whose it is and the files are as the first releases read them.
+fn owned() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/data/released/state-version-5/i-1")
+}
+
+fn writer(node: &str, instance: Option<&str>) -> Writer {
+    Writer { node: node.parse().unwrap(), instance: instance.map(|instance| instance.parse().unwrap()) }
+}
+
+fn image_of(folder: &Path) -> tempfile::TempDir {
+    let image = tempfile::tempdir().unwrap();
+    for file in std::fs::read_dir(folder).unwrap().flatten().filter(|file| file.path().is_file()) {
+        std::fs::copy(file.path(), image.path().join(file.file_name())).unwrap();
+    }
+    image
+}
+
+/// All that is read from a folder.
+#[derive(Debug, PartialEq)]
+struct Held {
+    drain: Option<Saved>,
+    terms: Option<Terms>,
+    controls: Option<SavedControls>,
+    paths: Option<BTreeMap<StreamName, String>>,
+    availability: Option<Record>,
+    generation: UnixMillis,
+}
+
+const NOTHING: Held =
+    Held { drain: None, terms: None, controls: None, paths: None, availability: None, generation: UnixMillis(1) };
+
+fn held(path: &Path, writer: Writer) -> Held {
+    fn load<T: Serialize + DeserializeOwned + Send + 'static>(dir: &StateDir, name: &str) -> Option<T> {
+        StateFile::open(dir, name).unwrap().load().unwrap()
+    }
+    let dir = StateDir::open(path, writer).unwrap();
+    Held {
+        drain: load(&dir, "drain.json"),
+        terms: load(&dir, "terms.json"),
+        controls: load(&dir, "controls.json"),
+        paths: load(&dir, "paths.json"),
+        availability: AvailabilityFile::new(&dir).load(),
+        generation: next_generation(&dir, UnixMillis(1)),
+    }
+}
+
+#[tokio::test]
+async fn a_folder_whose_files_name_nobody_opens_whole_on_its_own_machine() {
+    let drained = image_of(&released("dist-1"));
+    let of_drained = held(drained.path(), writer("dist-1", Some("i-1")));
+    assert!(matches!(&of_drained.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
+    assert!(of_drained.availability.is_some_and(|record| !record.kept.is_empty()));
+    assert!(of_drained.generation > UnixMillis(1_700_000_000_000), "the clock is behind the last start");
+
+    let serving = image_of(&released("dist-2"));
+    let of_serving = held(serving.path(), writer("dist-2", None));
+    let controls = of_serving.controls.expect("there");
+    assert!(controls.protected && controls.controls.iter().any(|control| control.role == Role::Ingestion));
+    assert_eq!(of_serving.drain, None);
+}
+
+#[tokio::test]
+async fn a_folder_whose_files_say_whose_they_are_opens_whole_there_and_nowhere_else() {
+    let drained = image_of(&signed());
+    let itself = held(drained.path(), writer("dist-1", None));
+    assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
+    assert!(itself.availability.is_some_and(|record| !record.kept.is_empty()));
+    assert!(itself.terms.is_some() && itself.generation > UnixMillis(1_700_000_000_000));
+    assert_eq!(held(image_of(&signed()).path(), writer("dist-2", None)), NOTHING);
+}
+
+#[tokio::test]
+async fn a_folder_that_says_whose_it_is_opens_whole_there_and_nowhere_else() {
+    let itself = held(image_of(&owned()).path(), writer("i-1", Some("i-1")));
+    assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "i-1"));
+    assert!(itself.generation > UnixMillis(1_700_000_000_000));
+    assert_eq!(held(image_of(&owned()).path(), writer("i-2", None)), NOTHING);
+}
+
+#[tokio::test]
+async fn an_order_to_replace_all_machines_is_kept() {
+    let itself = held(image_of(&renewed()).path(), writer("dist-1", Some("i-1")));
+    let controls = itself.controls.expect("there");
+    assert!(controls.protected && controls.controls.iter().any(|control| control.renewal.is_some()));
+    assert!(matches!(&itself.drain, Some(Saved::Offline(record)) if record.node.as_str() == "dist-1"));
+}
+
+#[tokio::test]
+async fn the_hours_of_a_camera_are_kept_and_written_again_as_they_were() {
+    let written = content(&missing().join("availability.json.zst")).unwrap();
+    let written: serde_json::Value = serde_json::from_slice(&written).unwrap();
+    let record = held(image_of(&missing()).path(), writer("ingest-1", Some("i-7"))).availability.expect("there");
+    assert_eq!(serde_json::to_value(&record).unwrap(), written["state"]);
+    let mut kept = Availabilities::new(Some(record.clone()), record.at);
+    kept.look(Mono(Duration::from_secs(20)), UnixMillis(record.at.0 + 20_000), []);
+    assert_eq!(kept.missed().map(|camera| camera.to_string()).collect::<Vec<_>>(), ["gate"]);
+}
+
+#[tokio::test]
+async fn nothing_is_taken_up_in_an_image_of_another_node() {
+    for node in ["dist-1", "dist-2"] {
+        let image = image_of(&released(node));
+        assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING, "files that name nobody, of {node}");
+        assert!(image.path().join(ASIDE).join("availability.json.zst").exists(), "put aside");
+        assert_eq!(held(image.path(), writer("dist-9", None)).drain, None, "nor at the next start");
+    }
+}
+
+#[test]
+fn the_log_says_whose_state_is_not_taken_up() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).finish();
+    // While there is but one, tracing asks whichever thread comes to a line first whether anybody listens, for all threads.
+    let _another = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::default());
+    let _logging = tracing::subscriber::set_default(subscriber);
+    StateDir::open(image_of(&signed()).path(), writer("dist-2", None)).unwrap();
+    let logged = std::fs::read_to_string(log.path()).unwrap();
+    assert!(logged.contains("the state of dist-1, and this is dist-2: it is not taken up"), "{logged}");
+}
+
+#[tokio::test]
+async fn another_machine_of_that_name_takes_up_nothing_and_an_older_release_reads_each_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let first = StateDir::open(folder.path(), writer("dist-1", Some("i-1"))).unwrap();
+    let controls = SavedControls { protected: true, ..SavedControls::default() };
+    StateFile::open(&first, "controls.json").unwrap().save(Some(controls.clone())).await.unwrap();
+    StateFile::open(&first, "terms.json").unwrap().save(Some(Terms::default())).await.unwrap();
+    assert_eq!(next_generation(&first, UnixMillis(7)), UnixMillis(7));
+    AvailabilityFile::new(&first).flush(Record::default(), Duration::from_secs(10)).await;
+    let read = |file: &str| content(&folder.path().join(file)).unwrap();
+    assert_eq!(read("generation"), b"7");
+    assert_eq!(serde_json::from_slice::<SavedControls>(&read("controls.json")).unwrap(), controls);
+    assert_eq!(serde_json::from_slice::<Record>(&read("availability.json.zst")).unwrap(), Record::default());
+    for same in [writer("dist-1", Some("i-1")), writer("dist-1", None)] {
+        let itself = image_of(folder.path());
+        assert_eq!(held(itself.path(), same).controls, Some(controls.clone()), "started again");
+    }
+    for other in [writer("dist-1", Some("i-2")), writer("dist-2", Some("i-1"))] {
+        let image = image_of(folder.path());
+        assert_eq!(held(image.path(), other), NOTHING);
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_names_nobody_is_whose_the_others_are() {
+    let folder = image_of(&released("dist-2"));
+    held(folder.path(), writer("dist-2", None));
+    // Only the generation was written since.
+    let image = image_of(folder.path());
+    assert_eq!(held(image.path(), writer("dist-9", None)), NOTHING);
+    assert!(held(folder.path(), writer("dist-2", None)).controls.is_some_and(|controls| controls.protected));
+}
