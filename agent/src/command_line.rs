@@ -5,7 +5,6 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::terminal::output::{say, say_json};
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser};
 
@@ -17,6 +16,7 @@ use crate::command::{
 };
 use crate::config::ConfigErrors;
 use crate::edge::{cloud, http, tls};
+use crate::terminal::output::{say, say_json};
 
 /// Takes MediaMTX servers out of service without losing one video frame.
 #[derive(Debug, Parser)]

@@ -2,7 +2,9 @@
 
 mod config;
 mod options;
+mod public_names;
 mod runbook;
+mod serialized_names;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -6,7 +6,6 @@ mod report;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::terminal::output::say;
 use anyhow::Context as _;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mtxfleet_config_reader::units;
@@ -19,6 +18,7 @@ use mtxfleet_wire::{Role, text_of};
 use report::Report;
 
 use crate::policy::{policy_of, schedules};
+use crate::terminal::output::say;
 
 #[derive(Debug, clap::Args)]
 pub struct Simulate {

@@ -7,6 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mediamtx_config::Haproxy;
+use mtxfleet_proxy::agents::Agents;
+use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
+use mtxfleet_proxy::process::{Process, RtspSettings};
 use mtxfleet_wire::{Mono, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -18,9 +21,6 @@ use crate::live::{self, Server};
 use crate::opener::Opener;
 use crate::program::{Program, Running};
 use crate::settings::{Frontends, TRUSTED, description, trusted};
-use mtxfleet_proxy::agents::Agents;
-use mtxfleet_proxy::fleet::{Fleet, SAVED_FILE, server_name};
-use mtxfleet_proxy::process::{Process, RtspSettings};
 
 /// A launched node is in HAProxy after this and two checks of its agent at most.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

@@ -16,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mediamtx_config::haproxy::LiveServer;
+use mtxfleet_proxy::fleet::{Fleet, Member, node_of};
 use mtxfleet_wire::Mono;
 use serde::{Deserialize, Serialize};
 
 use crate::live::{InitialState, Server};
-use mtxfleet_proxy::fleet::{Fleet, Member, node_of};
 
 /// The agent itself tells HAProxy within a second, and the fleet hears of it within another. What still differs then is mended.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -6,7 +6,6 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use mediamtx_config::haproxy::LiveServer;
-
 use mtxfleet_proxy::fleet::Member;
 
 /// Bits of `srv_admin_state`: somebody forced maintenance, or a drain; an agent's word sets and clears the same.

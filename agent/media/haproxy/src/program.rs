@@ -1,17 +1,16 @@
 //! HAProxy itself: its process, its runtime API and its master's.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use mtxfleet_proxy::process::all_free;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
-
-use mtxfleet_proxy::process::all_free;
 
 use crate::live::{self, Server};
 
@@ -184,7 +183,7 @@ mod tests {
         program.child.as_mut().unwrap().wait().await.unwrap();
         // Long ago.
         program.started = None;
-        let other = TcpListener::bind("127.0.0.1:0").unwrap();
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let failed = program.start([other.local_addr().unwrap()]).unwrap_err();
         assert_eq!(failed.kind(), io::ErrorKind::AddrInUse);
         assert!(program.child.is_none());

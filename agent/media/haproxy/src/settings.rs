@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use mediamtx_config::{DistributionFrontends, Frontend, Haproxy, RtmpFrontends, Server, Tls};
-use mtxfleet_wire::{NodeId, Role, fnv1a};
-
 use mtxfleet_proxy::fleet::{Fleet, Member, server_name};
 use mtxfleet_proxy::process::{Bind, Who};
+use mtxfleet_wire::{NodeId, Role, fnv1a};
 
 /// The file with the certificates of the fleet, by which HAProxy verifies nodes.
 pub const TRUSTED: &str = "nodes.pem";

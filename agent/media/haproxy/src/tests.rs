@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use mediamtx_config::haproxy::LiveServer;
 use mtxfleet_proxy::fixtures::{member, view};
-use mtxfleet_wire::{
-    FleetView, Liveness, LoadReport, MemberView, Mono, NodeFacts, NodeId, NodeState, Role, ServerHealth, UnixMillis,
-};
+use mtxfleet_proxy::fleet::{Fleet, node_of, server_name};
+use mtxfleet_wire::{Liveness, MemberView, Mono, NodeId, NodeState, ServerHealth};
 
 use crate::following::Following;
 use crate::live::{Server, must_reload, servers, state_file};
 use crate::settings::{Frontends, description};
-use mtxfleet_proxy::fleet::{Fleet, node_of, server_name};
 
 const READERS: &str = "distribution_rtsp";
 

@@ -53,7 +53,7 @@ pub struct RtspSettings {
 
 impl RtspSettings {
     /// What tells this program's file from another, also where it was replaced since.
-    pub(crate) fn this_program() -> io::Result<String> {
+    pub fn this_program() -> io::Result<String> {
         let file = std::fs::metadata("/proc/self/exe")?;
         Ok(format!("{}-{}-{}", file.ino(), file.len(), file.mtime()))
     }

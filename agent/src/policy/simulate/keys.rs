@@ -1,9 +1,9 @@
 //! The keys of a policy, as `--set` gives them: those of an agent's configuration, and some by shorter names.
 
-use crate::terminal::table::Table;
 use mtxfleet_leader::engine::Policy;
 
 use crate::policy::keys::KEYS;
+use crate::terminal::table::Table;
 
 /// Names for what both roles have under names of their own, or what was first known by another one.
 const SHORT: [(&str, &[&str]); 3] = [

@@ -1,10 +1,11 @@
 //! What a simulation came to, as tables and as JSON.
 
-use crate::terminal::table::Table;
 use mtxfleet_config_reader::units;
 use mtxfleet_leader::simulation::frontier::{Frontier, Point};
 use mtxfleet_leader::simulation::{Comparison, Outcome, World};
 use serde_json::json;
+
+use crate::terminal::table::Table;
 
 /// Shares of viewer-seconds over capacity at which frontiers are compared.
 const LEVELS: [f64; 3] = [0.001, 0.0005, 0.0001];
