@@ -17,6 +17,10 @@ trap 'rm -f "$MTXFLEET_TEST_NOTES"' EXIT
 if server="$("$built/mtxfleet-find-server")"; then
     export MEDIAMTX_BIN="$server"
 elif [ $? -eq 1 ]; then
+    if [ -n "${MTXFLEET_REQUIRE_MEDIAMTX:-}" ]; then
+        echo "MTXFLEET_REQUIRE_MEDIAMTX is set, so the tests will not run against the mock server" >&2
+        exit 1
+    fi
     export MTXFLEET_NO_DOWNLOAD=1
 else
     exit 1
