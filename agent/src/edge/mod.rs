@@ -8,6 +8,7 @@ pub mod forwarder;
 pub mod frames_lost;
 pub mod inventory;
 pub mod names;
+pub mod revocation;
 pub mod server_file;
 pub mod settings;
 pub mod strangers;

@@ -201,7 +201,9 @@ impl Publishing {
         self.said.trusts.clone_from(trusts);
         let owner = |(stream, Member { peer, liveness, .. }): (&StreamName, &Member)| {
             let facts = peer.facts.as_ref()?;
-            let (node, rtsp, rtsps) = (peer.node.clone(), facts.rtsp.clone(), facts.tls.rtsps.clone());
+            // Without `cluster.tls`, a TLS-only node announces its certificate for balancers. MediaMTX still pulls from it directly.
+            let rtsps = facts.tls.rtsps.clone().filter(|_| facts.tls.agent.is_some());
+            let (node, rtsp) = (peer.node.clone(), facts.rtsp.clone());
             let tls = peer.load.as_ref().is_some_and(|load| load.rtsp_tls);
             let is_trusted = rtsps.as_ref().is_some_and(|rtsps| rtsps.fingerprint == *trusts);
             let dead = *liveness == Liveness::Dead;

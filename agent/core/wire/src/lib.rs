@@ -4,6 +4,7 @@
 //! Pure: no sockets, no clock. JSON throughout; unknown fields are ignored on reading, so that a
 //! newer node may add some, and [`SCHEMA`] is raised when an old reader would misread a record.
 
+mod access;
 mod cameras;
 mod causes;
 mod checkpoint;
@@ -24,6 +25,7 @@ mod text;
 mod units;
 mod verdict;
 
+pub use access::*;
 pub use cameras::*;
 pub use causes::*;
 pub use checkpoint::*;

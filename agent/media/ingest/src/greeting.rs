@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_fanout::message::{Headers as _, interleaved};
-use mtxfleet_rtsp::{Counted, Socket, Splice, UNAVAILABLE, path};
+use mtxfleet_rtsp::{Counted, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
+use mtxfleet_rtsp::node::Node;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::Publishing;
 use crate::handshake::{self, Connection, Handshake, next};
@@ -29,10 +30,10 @@ struct Accepted {
     cannot_be_held: Option<&'static str>,
 }
 
-pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr) -> io::Result<()> {
+pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr, slot: &Slot) -> io::Result<()> {
     let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
         let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
-        splice.run(&publishing.settings.successor).await
+        splice.run_in(slot, &publishing.settings.successor).await
     };
     let mut read = BytesMut::new();
     // What is no RTSP may be RTSP in HTTP: a node knows.
@@ -42,11 +43,13 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         Ok(None) => return Ok(()),
         _ => String::new(),
     };
-    let Some(mut node) = reach(publishing, &path, address).await else {
+    let Some((target, mut node)) = reach(publishing, &path, address).await else {
         tracing::warn!(client = %address, path, "no ingestion node can be reached");
-        return client.write_all(UNAVAILABLE).await;
+        let request = if let Ok(Some((_, bytes))) = &message { bytes } else { &read };
+        return client.write_all(&unavailable(request)).await;
     };
     let mut accepted = Accepted::default();
+    let (mut user, mut authenticated) = (String::new(), Instant::now());
     loop {
         let (request, bytes) = match message {
             Ok(Some((Message::Request(request), bytes))) => (request, bytes),
@@ -65,7 +68,11 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
             Method::Setup if !is_announced => return splice(client, node, &[&bytes, &read]).await,
             _ => {}
         }
-        node.socket.write_all(&bytes).await?;
+        // MediaMTX authenticates a publisher only at ANNOUNCE.
+        let is_announce = *request.method() == Method::Announce;
+        let with_ticket = if is_announce { publishing.settings.tickets.apply(&target, &request).await } else { None };
+        let sent = Instant::now();
+        node.socket.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&bytes)).await?;
         let answer = loop {
             match in_time(next(&mut node.socket, &mut node.read)).await? {
                 Some((Message::Response(answer), bytes)) => {
@@ -79,6 +86,10 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
         node.note_session(&answer);
         publishing.settings.logins.answered(address, &request, answer.status());
         if answer.status() == StatusCode::Ok {
+            if is_announce {
+                slot.authenticated();
+                (user, authenticated) = (user_of(with_ticket.as_ref().unwrap_or(&request)), sent);
+            }
             accepted.note(&request, &answer);
             if *request.method() == Method::Record {
                 let (Some(announce), None) = (accepted.announce, accepted.cannot_be_held) else {
@@ -87,7 +98,7 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
                     tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
                     return splice(client, node, &[&read]).await;
                 };
-                let handshake = Handshake { client: address, announce, setups: accepted.setups, record: request };
+                let handshake = Handshake { client: address, user, authenticated, announce, setups: accepted.setups, record: request };
                 Held::new(publishing, client, read, handshake, node).run().await;
                 return Ok(());
             }
@@ -134,10 +145,10 @@ async fn in_time<T>(waits: impl Future<Output = io::Result<T>>) -> io::Result<T>
 }
 
 /// The first node that can be reached.
-async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<Connection> {
+async fn reach(publishing: &Publishing, path: &str, client: SocketAddr) -> Option<(Node, Connection)> {
     for node in publishing.ranked(path) {
         match publishing.connect(&node, client).await {
-            Ok(connection) => return Some(connection),
+            Ok(connection) => return Some((node, connection)),
             Err(error) => tracing::info!(node = %node.id, %error, "cannot be reached: the next one is tried"),
         }
     }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mtxfleet_fanout::message::{Headers as _, parse};
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{Counted, Socket};
+use mtxfleet_rtsp::{Counted, Socket, request_bytes};
 use mtxfleet_wire::NodeId;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::Publishing;
 use crate::plan::{OpenError, PathState};
@@ -23,6 +23,9 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub(crate) struct Handshake {
     pub client: SocketAddr,
+    /// The user name that the first node accepted, which may be that of a ticket.
+    pub user: String,
+    pub authenticated: Instant,
     pub announce: Request<Vec<u8>>,
     /// With the channels that were agreed upon, and that of the RTP packets apart.
     pub setups: Vec<(Request<Vec<u8>>, u8)>,
@@ -50,8 +53,9 @@ impl Handshake {
     pub(crate) async fn repeat(&self, publishing: &Publishing, node: &Node) -> Result<Connection, OpenError> {
         let away = |error: io::Error| OpenError::Unreachable(error.to_string());
         let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
+        let with_ticket = publishing.settings.tickets.apply(node, &self.announce).await;
         let requests =
-            [&self.announce].into_iter().chain(self.setups.iter().map(|(setup, _)| setup)).chain([&self.record]);
+            [with_ticket.as_ref().unwrap_or(&self.announce)].into_iter().chain(self.setups.iter().map(|(setup, _)| setup)).chain([&self.record]);
         for (number, request) in requests.enumerate() {
             let mut request = request.clone();
             request.insert_header(headers::CSEQ, (number + 1).to_string());
@@ -83,7 +87,7 @@ impl Handshake {
 
 impl Connection {
     async fn call(&mut self, request: &Request<Vec<u8>>) -> io::Result<Response<Vec<u8>>> {
-        self.socket.write_all(&bytes(request)).await?;
+        self.socket.write_all(&request_bytes(request)).await?;
         loop {
             let (message, _) = next(&mut self.socket, &mut self.read).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             if let Message::Response(answer) = message {
@@ -113,13 +117,6 @@ pub(crate) async fn next(
             return Ok(None);
         }
     }
-}
-
-pub(crate) fn bytes(request: &Request<Vec<u8>>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    // Writing to memory does not fail.
-    _ = request.write(&mut bytes);
-    bytes
 }
 
 /// Whether the login goes for other nodes, too: an answer to one node's challenge does not (RFC 7616).

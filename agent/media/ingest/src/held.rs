@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use mtxfleet_fanout::message::parse;
 use mtxfleet_rtsp::node::Node;
-use mtxfleet_rtsp::{Call, Socket, path};
+use mtxfleet_rtsp::{Call, SessionInfo, Socket, path};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, Version, headers};
 pub(crate) use succession::take_over;
@@ -122,6 +122,13 @@ impl Held {
     pub(crate) async fn run(mut self) {
         self.call_successor(0);
         let mut superseded = pin!(self.claim.superseded.clone().cancelled_owned());
+        let registration = self.publishing.settings.sessions.register(SessionInfo {
+            user: self.handshake.user.clone(),
+            address: self.publishing.settings.send_proxy.then_some(self.handshake.client),
+            publishes: true,
+            stream: self.claim.path.clone(),
+            authenticated: self.handshake.authenticated,
+        });
         // All cameras at the same moments, so that the process is woken once for them.
         let mut looks = interval_at(self.publishing.began, LOOKED_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -156,6 +163,7 @@ impl Held {
                         self.call_successor(tries + 1);
                     }
                 },
+                Event::Look if registration.revoked.is_cancelled() => break "its access was revoked".to_owned(),
                 Event::Look => self.send(),
             }
             if let Some(why) = self.follow_plan() {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
 use mtxfleet_rtsp::node::{self, Node};
-use mtxfleet_rtsp::{Call, Load, Logins, Socket, Successor};
+use mtxfleet_rtsp::{Call, Load, Logins, Sessions, Slot, Socket, Successor, Tickets};
 use mtxfleet_wire::{Mono, NodeId};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,6 +25,8 @@ pub struct PublishSettings {
     pub send_proxy: bool,
     pub successor: Successor,
     pub logins: Logins,
+    pub tickets: Arc<Tickets>,
+    pub sessions: Sessions,
 }
 
 /// What is held now, and sums since the start.
@@ -66,8 +68,8 @@ impl Publishing {
     ///
     /// # Errors
     /// When it breaks.
-    pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr) -> io::Result<()> {
-        greeting::serve(self, socket, client).await
+    pub async fn serve(self: &Arc<Self>, socket: Socket, client: SocketAddr, slot: &Slot) -> io::Result<()> {
+        greeting::serve(self, socket, client, slot).await
     }
 
     /// The same for a camera that the process before this one has held.

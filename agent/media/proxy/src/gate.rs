@@ -10,12 +10,13 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use mtxfleet_fanout::message::parse;
 use mtxfleet_fanout::{Joined, Shared, Viewer};
-use mtxfleet_rtsp::{Call, Counted, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE, basic, path};
+use mtxfleet_rtsp::{Call, Counted, Errand, Logins, SessionInfo, Sessions, Slot, Socket, Splice, Successor, basic, path, request_bytes, unavailable, user_of};
+use mtxfleet_rtsp::node::Node;
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::nodes::Nodes;
 use crate::upstream::{Access, Viewers, Watching};
@@ -49,6 +50,7 @@ pub(super) struct Gate {
     pub totals: Totals,
     pub successor: Successor,
     pub logins: Logins,
+    pub sessions: Sessions,
 }
 
 /// The client, what he sent that nobody has read, and how he is connected.
@@ -58,6 +60,7 @@ pub(super) struct Client {
     pub read: BytesMut,
     /// Own end and other end.
     pub ends: (SocketAddr, SocketAddr),
+    pub slot: Slot,
 }
 
 /// A viewer whom a node has let in.
@@ -67,6 +70,8 @@ struct Admitted {
     access: Access,
     own: SocketAddr,
     latest: Option<Duration>,
+    /// The user name of the ticket that the node accepted in place of the viewer's password.
+    ticket_user: Option<String>,
 }
 
 impl Admitted {
@@ -79,12 +84,13 @@ impl Admitted {
         let others = target.query.split('&').filter(|pair| pair.split('=').next() != Some("latest"));
         let access = Access { login, query: others.collect::<Vec<_>>().join("&"), client };
         let stream = StreamName::new(target.path.as_str()).ok().filter(|_| target.is_of_viewer())?;
-        Some(Self { stream, access, own, latest: target.latest() })
+        Some(Self { stream, access, own, latest: target.latest(), ticket_user: None })
     }
 }
 
 /// The node that is asked for him, and what of its answers he has not got.
 struct NodeLink {
+    node: Node,
     link: Socket,
     read: BytesMut,
     _counted: Option<Counted>,
@@ -140,20 +146,27 @@ impl Gate {
                 Some(node) => node,
                 None => match self.nodes.connect(&target.key(), client.ends.1).await {
                     // RTSP in HTTP has two connections. Counted, the first could fill the node that the second has to come to.
-                    Ok((link, counted)) => {
-                        NodeLink { link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
+                    Ok((link, counted, node)) => {
+                        NodeLink { node, link, read: BytesMut::new(), _counted: request.as_ref().and(Some(counted)) }
                     }
-                    Err(_) => return client.socket.write_all(UNAVAILABLE).await,
+                    Err(_) => return client.socket.write_all(&unavailable(&client.read)).await,
                 },
             };
             let Some(request) = request.filter(is_options_or_describe) else {
                 return self.pass_on(client, node).await;
             };
-            node.link.write_all(&client.read[..length]).await?;
+            let is_describe = request.method() == Method::Describe;
+            let with_ticket = if is_describe { self.nodes.tickets.apply(&node.node, &request).await } else { None };
+            let sent = Instant::now();
+            node.link.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&client.read[..length])).await?;
             let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
             status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
-            if request.method() == Method::Describe && status == Some(StatusCode::Ok) {
-                let joining = async { self.join(Admitted::by(&request, &target, client.ends)?).await };
+            if is_describe && status == Some(StatusCode::Ok) {
+                client.slot.authenticated();
+                let joining = async {
+                    let admitted = Admitted::by(&request, &target, client.ends)?;
+                    self.join(Admitted { ticket_user: with_ticket.as_ref().map(user_of), ..admitted }, sent).await
+                };
                 let Some((joined, viewer, watching)) = joining.await.filter(|(joined, ..)| joined.tracks() == tracks)
                 else {
                     client.read.advance(length);
@@ -176,16 +189,23 @@ impl Gate {
     /// The same for a viewer whom the process before this one has served.
     pub(super) async fn take_over(&self, admitted: serde_json::Value, call: Call) -> io::Result<()> {
         let (joined, viewer, watching) =
-            self.join(serde_json::from_value(admitted)?).await.ok_or(io::ErrorKind::NotFound)?;
+            self.join(serde_json::from_value(admitted)?, Instant::now()).await.ok_or(io::ErrorKind::NotFound)?;
         watching.expired.run_until_cancelled(self.shared.take_over(joined, viewer, call)).await.unwrap_or(Ok(()))
     }
 
     /// The shared stream; `None` where it cannot be had.
-    async fn join(&self, admitted: Admitted) -> Option<(Joined, Viewer, Watching)> {
+    async fn join(&self, admitted: Admitted, authenticated: Instant) -> Option<(Joined, Viewer, Watching)> {
         let errand = Errand::Viewer(serde_json::to_value(&admitted).ok()?);
-        let Admitted { stream, access, own, latest } = admitted;
+        let Admitted { stream, access, own, latest, ticket_user } = admitted;
+        let registration = self.sessions.register(SessionInfo {
+            user: ticket_user.or_else(|| access.login.as_ref().map(|(user, _)| user.clone())).unwrap_or_default(),
+            address: self.nodes.told(access.client),
+            publishes: false,
+            stream: stream.to_string(),
+            authenticated,
+        });
         let viewer = Viewer { ends: (own, access.client), latest, errand };
-        let watching = self.viewers.add(&stream, access);
+        let watching = self.viewers.add(&stream, access).until_revoked(registration);
         let joined = self.shared.join(&stream).await;
         let joined = joined.inspect_err(|why| tracing::info!(%stream, %why, "a stream cannot be shared")).ok()?;
         Some((joined, viewer, watching))
@@ -194,7 +214,7 @@ impl Gate {
     async fn pass_on(&self, client: Client, node: NodeLink) -> io::Result<()> {
         self.totals.passed.fetch_add(1, Relaxed);
         let splice = Splice { client: client.socket, node: node.link, for_node: client.read, for_client: node.read };
-        splice.run(&self.successor).await
+        splice.run_in(&client.slot, &self.successor).await
     }
 }
 
@@ -307,10 +327,11 @@ mod tests {
             totals: Totals::default(),
             successor,
             logins: Logins::default(),
+            sessions: Sessions::default(),
         };
         let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
         let (serving, socket) = (Arc::clone(&gate), Socket::Right(Box::new(socket)));
-        tokio::spawn(async move { serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at) }).await });
+        tokio::spawn(async move { serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at), slot: Slot::default() }).await });
         (gate, client)
     }
 

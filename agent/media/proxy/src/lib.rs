@@ -32,6 +32,8 @@ mod tls;
 
 mod record;
 
+mod revocation;
+
 pub mod agents;
 
 pub mod fleet;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_rtsp::node::{self, Encryption, Node};
-use mtxfleet_rtsp::{Counted, Load, Socket};
+use mtxfleet_rtsp::{Counted, Load, Socket, Tickets};
 use mtxfleet_wire::{Mono, NodeId, Role, Rtsps, rendezvous_score};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -41,12 +41,17 @@ pub(super) struct Nodes {
     pub(super) load: Load<SocketAddr>,
     /// Nodes are told the clients' addresses.
     pub(super) send_proxy: bool,
+    pub(super) tickets: Arc<Tickets>,
 }
 
 impl Nodes {
     pub(super) fn new(name: &str, send_proxy: bool) -> Self {
         let (known, cluster) = (watch::Sender::default(), watch::Sender::default());
-        Self { name: name.to_owned(), known, cluster, failed: Mutex::default(), load: Load::default(), send_proxy }
+        Self { name: name.to_owned(), known, cluster, failed: Mutex::default(), load: Load::default(), send_proxy, tickets: Arc::default() }
+    }
+
+    pub(super) fn with_tickets(self, tickets: Tickets) -> Self {
+        Self { tickets: Arc::new(tickets), ..self }
     }
 
     /// With this one distribution node.
@@ -105,6 +110,14 @@ impl Nodes {
         self.known.send_if_modified(|known| {
             let differs = **known != nodes;
             if differs {
+                let is_unverified = |node: &&Node| node.encryption == Encryption::AnyCertificate;
+                let was_unverified = |node: &&Node| known.iter().filter(is_unverified).any(|old| old.id == node.id);
+                for node in nodes.iter().filter(is_unverified).filter(|node| !was_unverified(node)) {
+                    tracing::warn!(
+                        node = %node.id,
+                        "this TLS-only node announces no certificate fingerprint, so any certificate is accepted; upgrade its agent"
+                    );
+                }
                 *known = Arc::new(nodes);
             }
             differs
@@ -144,11 +157,11 @@ impl Nodes {
     }
 
     /// A connection for this client to the first node that takes it.
-    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Counted)> {
+    pub(super) async fn connect(&self, key: &str, client: SocketAddr) -> io::Result<(Socket, Counted, Node)> {
         let mut failed = io::Error::new(io::ErrorKind::NotConnected, "no node is known");
         for node in self.in_order(key).into_iter().take(MOST_TRIES) {
             match node::open(node.rtsp, &node.encryption, self.told(client)).await {
-                Ok(socket) => return Ok((socket, self.load.add(node.rtsp))),
+                Ok(socket) => return Ok((socket, self.load.add(node.rtsp), node)),
                 Err(error) => {
                     tracing::info!(node = %node.id, %error, "a node cannot be connected to");
                     self.failed(node.rtsp);
@@ -157,6 +170,15 @@ impl Nodes {
             }
         }
         Err(failed)
+    }
+
+    /// Returns the credentials to send to the node at `address` for a client that presented `login`.
+    pub(super) async fn credentials_at(&self, address: Option<SocketAddr>, login: (String, String)) -> (String, String) {
+        let node = self.known.borrow().iter().find(|node| Some(node.rtsp) == address).cloned();
+        match node {
+            Some(node) => self.tickets.credentials(&node, login).await,
+            None => login,
+        }
     }
 
     pub(super) fn failed(&self, node: SocketAddr) {

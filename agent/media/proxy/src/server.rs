@@ -11,10 +11,10 @@ use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing, Status};
-use mtxfleet_rtsp::{Call, Errand, Logins, Socket, Splice, Successor, UNAVAILABLE};
+use mtxfleet_rtsp::{Admission, Call, ClientKind, Errand, Logins, Sessions, Slot, Socket, Splice, Successor, Tickets, unavailable};
 use mtxfleet_wire::StreamName;
 use socket2::{Domain, Protocol, Type};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
@@ -26,6 +26,7 @@ use crate::gate::{Client, Gate, Totals};
 use crate::nodes::Nodes;
 use crate::process::{Bind, RtspSettings, Who};
 use crate::record;
+use crate::revocation::RevocationPoller;
 use crate::succession::{self, Calls};
 use crate::tls::Certificate;
 use crate::upstream::Viewers;
@@ -50,11 +51,18 @@ const LEG_TIMEOUT: Duration = Duration::from_secs(4);
 /// Open files that are left for all but clients.
 const OTHER_FILES: u64 = 256;
 
+/// A refused client gets this long to send its first request, so that the 503 can repeat the `CSeq`.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Further refused clients get their 503 immediately, without a `CSeq`.
+const MAX_PENDING_REFUSALS: usize = 64;
+
 struct Server {
     gate: Gate,
     publishing: Arc<Publishing>,
     certificate: Option<Certificate>,
-    places: Arc<Semaphore>,
+    admission: Admission,
+    refusals: Semaphore,
 }
 
 /// Runs until another process has taken over and nobody is connected any more.
@@ -64,7 +72,7 @@ struct Server {
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     // Tried first: once the process before has given its sockets away, it takes nobody any more.
     settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
-    let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy));
+    let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())));
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
     tokio::spawn(async move { following.follow(agents, known).await });
@@ -77,6 +85,7 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let successor = Successor::at(succession::path(dir));
     let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
+    tokio::spawn(RevocationPoller::new(&settings.name, server.gate.sessions.clone()).run(server.gate.nodes.watch()));
     let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
     let calls = Calls::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {
@@ -134,7 +143,7 @@ fn bound(address: SocketAddr) -> io::Result<socket2::Socket> {
 
 async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connections: TaskTracker) {
     loop {
-        let (mut socket, peer) = match listener.accept().await {
+        let (socket, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted; if files ran out, raise `ulimit -n`");
@@ -142,22 +151,23 @@ async fn accept(server: Arc<Server>, bind: Bind, listener: TcpListener, connecti
                 continue;
             }
         };
-        let Ok(place) = Arc::clone(&server.places).try_acquire_owned() else {
+        let server = Arc::clone(&server);
+        let kind = if bind.who == Who::Cameras { ClientKind::Camera } else { ClientKind::Viewer };
+        let Some(slot) = server.admission.admit(kind) else {
             tracing::warn!(%peer, "refused: as many clients as are allowed are connected");
             if bind.who == Who::Cameras {
                 server.publishing.count_refused();
             }
-            // It has room in the socket's empty buffer.
-            _ = socket.write_all(UNAVAILABLE).await;
+            tokio::spawn(async move { server.refuse(socket).await });
             continue;
         };
-        let server = Arc::clone(&server);
         connections.spawn(async move {
-            if let Err(error) = server.serve(bind, socket, peer).await {
+            if let Err(error) = slot.supervise(server.serve(bind, socket, peer, &slot)).await {
                 tracing::debug!(%peer, %error, "a connection has ended");
             }
-            drop(place);
         });
+        // An evicted connection closes its socket before the next one is accepted.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -172,18 +182,35 @@ impl Server {
             max_streams: max,
             successor: successor.clone(),
         });
-        let logins = Logins::default();
+        let (logins, sessions) = (Logins::default(), Sessions::default());
         let publishing = Publishing::new(PublishSettings {
             nodes: nodes.watch(),
             send_proxy: nodes.send_proxy,
             successor: successor.clone(),
             logins: logins.clone(),
+            tickets: Arc::clone(&nodes.tickets),
+            sessions: sessions.clone(),
         });
-        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins };
-        Ok(Self { gate, publishing, certificate, places: Arc::new(Semaphore::new(max)) })
+        let gate = Gate { nodes, viewers, shared, totals: Totals::default(), successor, logins, sessions };
+        let admission = Admission::new(max, settings.binds.iter().any(|bind| bind.who == Who::Cameras));
+        Ok(Self { gate, publishing, certificate, admission, refusals: Semaphore::new(MAX_PENDING_REFUSALS) })
     }
 
-    async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
+    async fn refuse(&self, mut socket: TcpStream) {
+        let mut request = Vec::with_capacity(4096);
+        if let Ok(_permit) = self.refusals.try_acquire() {
+            let reading = async {
+                while !request.windows(4).any(|part| part == b"\r\n\r\n") && request.len() < 4096 {
+                    let Ok(1..) = socket.read_buf(&mut request).await else { break };
+                }
+            };
+            _ = tokio::time::timeout(REFUSAL_TIMEOUT, reading).await;
+        }
+        // The response fits in the socket's empty send buffer.
+        _ = socket.write_all(&unavailable(&request)).await;
+    }
+
+    async fn serve(&self, bind: Bind, socket: TcpStream, peer: SocketAddr, slot: &Slot) -> io::Result<()> {
         Shared::prepare(&socket);
         let ends = (socket.local_addr()?, peer);
         let socket = match self.certificate.as_ref().filter(|_| bind.tls) {
@@ -191,14 +218,16 @@ impl Server {
             None => Socket::Left(socket),
         };
         match bind.who {
-            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends }).await,
-            Who::Cameras => self.publishing.serve(socket, peer).await,
+            Who::Viewers => self.gate.serve(Client { socket, read: BytesMut::new(), ends, slot: slot.clone() }).await,
+            Who::Cameras => self.publishing.serve(socket, peer, slot).await,
         }
     }
 
     /// Serves a connection of the process before this one.
     async fn take_over(self: Arc<Self>, errand: Errand, call: Call) {
-        let Ok(_place) = self.places.try_acquire() else { return };
+        let kind = if matches!(errand, Errand::Viewer(_)) { ClientKind::Viewer } else { ClientKind::Camera };
+        let Some(slot) = self.admission.admit(kind) else { return };
+        slot.authenticated();
         let served = match errand {
             Errand::Viewer(admitted) => self.gate.take_over(admitted, call).await,
             Errand::Camera => self.publishing.take_over(call).await,
@@ -293,8 +322,6 @@ pub fn figures(shared: u64, passed: u64, cameras: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
-
     use super::*;
 
     #[tokio::test]
@@ -304,10 +331,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let bind = Bind { address: listener.local_addr()?, who: Who::Cameras, tls: false };
         tokio::spawn(accept(Arc::clone(&server), bind, listener, TaskTracker::new()));
-        let (_first, mut second) = (TcpStream::connect(bind.address).await?, TcpStream::connect(bind.address).await?);
+        let first = server.admission.admit(ClientKind::Camera).expect("the slot is free");
+        first.authenticated();
+        let mut second = TcpStream::connect(bind.address).await?;
+        second.write_all(b"OPTIONS rtsp://lb/cam1 RTSP/1.0\r\nCSeq: 7\r\n\r\n").await?;
         let mut answer = String::new();
         tokio::time::timeout(Duration::from_secs(10), second.read_to_string(&mut answer)).await??;
-        assert!(answer.starts_with("RTSP/1.0 503 "), "{answer}");
+        assert!(answer.starts_with("RTSP/1.0 503 ") && answer.contains("\r\nCSeq: 7\r\n"), "{answer}");
         assert!(page(&server).contains("\nmtxfleet_balancer_cameras_refused_total 1\n"));
         Ok(())
     }
@@ -324,6 +354,40 @@ mod tests {
         let failed = tokio::time::timeout(Duration::from_secs(10), run(settings, dir.path())).await?.unwrap_err();
         assert!(failed.to_string().starts_with(&format!("{}: ", binds[1].address)), "{failed}");
         assert_eq!(succession::look(dir.path()).await?.as_deref(), Some("old"));
+        Ok(())
+    }
+
+    /// Starts a balancer without nodes, and returns its address.
+    async fn listening(who: Who, max_connections: u32) -> io::Result<SocketAddr> {
+        let settings = RtspSettings { max_connections: Some(max_connections), ..RtspSettings::default() };
+        let server = Arc::new(Server::new(&settings, Arc::new(Nodes::new("lb-1", false)), "", Successor::default())?);
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        tokio::spawn(accept(server, Bind { address, who, tls: false }, listener, TaskTracker::new()));
+        Ok(address)
+    }
+
+    #[tokio::test]
+    async fn idle_client_is_disconnected_to_make_room() -> io::Result<()> {
+        let address = listening(Who::Cameras, 1).await?;
+        let (mut idle, _camera) = (TcpStream::connect(address).await?, TcpStream::connect(address).await?);
+        assert_eq!(tokio::time::timeout(Duration::from_secs(10), idle.read(&mut [0])).await??, 0);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_trickles_bytes_is_disconnected_at_the_handshake_deadline() -> io::Result<()> {
+        for who in [Who::Cameras, Who::Viewers] {
+            let mut client = TcpStream::connect(listening(who, 10).await?).await?;
+            let began = tokio::time::Instant::now();
+            for byte in b"DESCRIBE rtsp://lb/".iter().chain(std::iter::repeat(&b'a')) {
+                assert!(began.elapsed() < 2 * mtxfleet_rtsp::HANDSHAKE_TIMEOUT, "{who:?} is still connected");
+                if client.write_u8(*byte).await.is_err() {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
         Ok(())
     }
 }

@@ -10,8 +10,9 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use mtxfleet_ai_client::{Credentials, Entrance, Pass, open_tunnel};
+use mtxfleet_rtsp::Registration;
 use mtxfleet_rtsp::node::{self, Encryption};
-use mtxfleet_wire::StreamName;
+use mtxfleet_wire::{StreamName, split_ticket_user};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -83,6 +84,20 @@ pub(super) struct Watching {
     id: u64,
     /// Cancelled when he is to log in anew.
     pub expired: CancellationToken,
+    registration: Option<Registration>,
+}
+
+impl Watching {
+    /// Also ends the viewer when its access is revoked.
+    pub(super) fn until_revoked(mut self, registration: Registration) -> Self {
+        self.expired = registration.revoked.clone();
+        let mut streams = self.viewers.lock();
+        let viewers = streams.get_mut(&self.stream).into_iter().flat_map(|stream| &mut stream.viewers);
+        viewers.filter(|viewer| viewer.id == self.id).for_each(|viewer| viewer.expired = self.expired.clone());
+        drop(streams);
+        self.registration = Some(registration);
+        self
+    }
 }
 
 impl Viewers {
@@ -95,7 +110,7 @@ impl Viewers {
         let viewers = &mut streams.entry(stream.clone()).or_default().viewers;
         let id = viewers.iter().map(|viewer| viewer.id + 1).max().unwrap_or_default();
         viewers.push(Viewer { id, access, was_refused: false, expired: expired.clone() });
-        Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired }
+        Watching { viewers: Arc::clone(self), stream: stream.clone(), id, expired, registration: None }
     }
 
     /// For the upstream of a stream.
@@ -128,7 +143,7 @@ struct Upstream {
 impl Upstream {
     async fn enter(&self, named: Option<&str>, apart: bool) -> io::Result<Pass> {
         let nodes = &self.viewers.nodes;
-        let (node, access) = {
+        let (node, mut access) = {
             let mut streams = self.viewers.lock();
             let watched =
                 streams.get_mut(&self.stream).and_then(|stream| Some((stream.viewers.last()?.access.clone(), stream)));
@@ -147,6 +162,9 @@ impl Upstream {
             Ok(address) => Some(address),
             Err(_) => tokio::net::lookup_host(&node).await?.next(),
         };
+        if let Some(login) = access.login.take() {
+            access.login = Some(nodes.credentials_at(address, login).await);
+        }
         let (encryption, told) = (nodes.encryption_of(address)?, nodes.told(access.client));
         let Some(address) = address.filter(|_| encryption != Encryption::Plain || told.is_some()) else {
             return Ok(access.pass(node));
@@ -179,7 +197,11 @@ impl Entrance for Upstream {
     fn refused(&self, pass: &Pass) {
         let mut streams = self.viewers.lock();
         let Some(stream) = streams.get_mut(&self.stream) else { return };
-        let is_his = |viewer: &Viewer| viewer.access.credentials() == pass.login && viewer.access.query == pass.query;
+        let has_login = |viewer: &Viewer| match pass.login.as_ref().map(|login| split_ticket_user(&login.user)) {
+            Some((name, Some(_))) => viewer.access.login.as_ref().is_some_and(|(user, _)| user == name),
+            _ => viewer.access.credentials() == pass.login,
+        };
+        let is_his = |viewer: &Viewer| has_login(viewer) && viewer.access.query == pass.query;
         stream.viewers.iter_mut().for_each(|viewer| viewer.was_refused |= is_his(viewer));
         // Their turn comes last.
         stream.viewers.sort_by_key(|viewer| !is_his(viewer));

@@ -5,27 +5,58 @@
 
 pub mod node;
 
+mod admission;
+
+mod agent_client;
+
 mod load;
 
 mod logins;
+
+mod sessions;
 
 mod splice;
 
 mod successor;
 
+mod tickets;
+
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
+pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
+pub use agent_client::AgentClient;
+pub use sessions::{Registration, SessionInfo, Sessions};
+pub use tickets::Tickets;
 pub use load::{Counted, Load};
-pub use logins::{Logins, basic};
+pub use logins::{Logins, basic, user_of};
 pub use splice::Splice;
 pub use successor::{Call, Errand, Successor};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;
 
-/// For a client for whom there is no node, or no place.
-pub const UNAVAILABLE: &[u8] = b"RTSP/1.0 503 Service Unavailable\r\n\r\n";
+/// Returns the 503 response for a client that gets no node or no connection slot. `request` is what the client has sent.
+pub fn unavailable(request: &[u8]) -> Vec<u8> {
+    let sequence = header_value(request, "cseq").and_then(|value| value.parse::<u32>().ok());
+    let header = sequence.map(|sequence| format!("CSeq: {sequence}\r\n")).unwrap_or_default();
+    format!("RTSP/1.0 503 Service Unavailable\r\n{header}\r\n").into_bytes()
+}
+
+/// Finds a header among the complete lines of an RTSP or HTTP request, which need not be complete or valid itself.
+fn header_value<'a>(request: &'a [u8], name: &str) -> Option<&'a str> {
+    let lines = request.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
+    let mut headers = lines.filter_map(|line| std::str::from_utf8(line).ok()?.split_once(':'));
+    headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+}
+
+/// Serializes a request.
+pub fn request_bytes(request: &rtsp_types::Request<Vec<u8>>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // Writing to memory does not fail.
+    _ = request.write(&mut bytes);
+    bytes
+}
 
 pub trait Duplex: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin {}
 impl<T: AsyncRead + AsyncWrite + std::fmt::Debug + Send + Sync + Unpin> Duplex for T {}

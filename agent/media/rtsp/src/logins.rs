@@ -48,3 +48,8 @@ pub fn basic(authorization: &str) -> Option<(String, String)> {
     let (user, password) = shown.split_once(':')?;
     Some((user.to_owned(), password.to_owned()))
 }
+
+/// Returns the user name in a request's Basic credentials, or an empty string.
+pub fn user_of(request: &Request<Vec<u8>>) -> String {
+    request.header(&headers::AUTHORIZATION).and_then(|value| basic(value.as_str())).map(|(user, _)| user).unwrap_or_default()
+}

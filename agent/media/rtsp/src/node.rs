@@ -43,7 +43,7 @@ pub struct Node {
 pub enum Encryption {
     #[default]
     Plain,
-    /// It speaks nothing but TLS, and the fleet does not say with which certificate: it is known by its address.
+    /// A TLS-only node that announces no certificate, because its agent runs an earlier release. Its identity is not verified.
     AnyCertificate,
     /// At this port, in the place of its plain one.
     Vouched(Rtsps),

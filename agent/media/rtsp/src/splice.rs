@@ -7,16 +7,22 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::io::AsyncWrite as _;
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 
-use crate::{Call, Errand, Socket, Successor, adopt, file};
+use crate::{Call, Errand, Slot, Socket, Successor, adopt, file, header_value};
 
 const READ_SIZE: usize = 32 * 1024;
 
 /// When one side has ended, the other is kept for so long: it may be frozen, or gone without a word.
 const HALF_CLOSED_FOR: Duration = Duration::from_secs(10);
+
+/// A node sends these headers only in response to a SETUP or PLAY that it accepted.
+const ACCEPTANCE_HEADERS: [&[u8]; 2] = [b"\r\nTransport: ", b"\r\nRTP-Info: "];
+
+/// How much of the start of each direction is searched for those headers and for the cookie of an HTTP tunnel.
+const MAX_INSPECTED_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]
 pub struct Splice {
@@ -28,6 +34,49 @@ pub struct Splice {
 }
 
 impl Splice {
+    /// Like [`Self::run`], for a client that may not be authenticated yet. The slot is marked when the node accepts the client.
+    ///
+    /// # Errors
+    /// Fails if either connection breaks.
+    pub async fn run_in(mut self, slot: &Slot, successor: &Successor) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            () = slot.until_authenticated() => {}
+            result = self.relay_handshake(slot) => result?,
+        }
+        self.run(successor).await
+    }
+
+    /// Relays until the node accepts the client or either side closes. No byte is lost if this future is dropped.
+    async fn relay_handshake(&mut self, slot: &Slot) -> io::Result<()> {
+        let (mut requests, mut responses) = (Vec::new(), Vec::new());
+        loop {
+            for (seen, new) in [(&mut requests, &self.for_node), (&mut responses, &self.for_client)] {
+                seen.extend_from_slice(&new[..new.len().min(MAX_INSPECTED_BYTES - seen.len())]);
+            }
+            if !self.for_node.is_empty() && requests.len() < MAX_INSPECTED_BYTES {
+                header_value(&requests, "x-sessioncookie").inspect(|cookie| slot.link(cookie));
+            }
+            let has = |header: &&[u8]| responses.windows(header.len()).any(|part| part == *header);
+            if !self.for_client.is_empty() && ACCEPTANCE_HEADERS.iter().any(has) {
+                slot.authenticated();
+                return Ok(());
+            }
+            for (socket, bytes) in [(&mut self.node, &mut self.for_node), (&mut self.client, &mut self.for_client)] {
+                socket.write_all_buf(bytes).await?;
+                socket.flush().await?;
+                bytes.reserve(1024);
+            }
+            let read = tokio::select! {
+                read = self.client.read_buf(&mut self.for_node) => read?,
+                read = self.node.read_buf(&mut self.for_client) => read?,
+            };
+            if read == 0 {
+                return Ok(());
+            }
+        }
+    }
+
     /// Until both have ended, or the successor has them.
     ///
     /// # Errors
@@ -96,7 +145,6 @@ fn pass(cx: &mut Context<'_>, from: &mut Socket, read: &mut BytesMut, to: &mut S
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpListener, TcpStream, UnixListener};
 
     use super::*;
@@ -148,5 +196,18 @@ mod tests {
         let ((), read, ()) = tokio::time::timeout(Duration::from_secs(60), all).await??;
         assert!(read.strip_prefix(b"first") == Some(&sent[..]), "{} bytes", read.len());
         Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passed_connection_outlives_the_handshake_deadline_only_after_the_node_accepts_a_setup() {
+        for (response, survives) in [("200 OK\r\nPublic: SETUP", false), ("200 OK\r\nTransport: RTP/AVP/TCP", true)] {
+            let ((_viewer, client), (mut server, node)) = (tokio::io::duplex(256), tokio::io::duplex(256));
+            let (client, node) = (Socket::Right(Box::new(client)), Socket::Right(Box::new(node)));
+            let splice = Splice { client, node, for_node: BytesMut::new(), for_client: BytesMut::new() };
+            server.write_all(format!("RTSP/1.0 {response}\r\n\r\n").as_bytes()).await.unwrap();
+            let (slot, successor) = (Slot::default(), Successor::default());
+            let serving = slot.supervise(splice.run_in(&slot, &successor));
+            assert_eq!(tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving).await.is_err(), survives, "{response}");
+        }
     }
 }

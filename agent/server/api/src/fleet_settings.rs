@@ -10,6 +10,7 @@ use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
 use axum::http::StatusCode;
 use mtxfleet_auth::Doorman;
+use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_config_reader::ClusterKey;
 use mtxfleet_fleet_settings::{History, Outdated};
 use mtxfleet_mediamtx::MediaMtx;
@@ -54,6 +55,7 @@ pub struct SettingsHandle {
     /// Who knows who is connected, and who may be.
     pub mediamtx: Arc<MediaMtx>,
     pub doorman: Arc<Doorman>,
+    pub revocations: Arc<Revocations>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

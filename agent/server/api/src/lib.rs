@@ -16,6 +16,7 @@
 //! bounded in connections, in bytes and in time.
 
 mod amplification;
+mod access;
 mod api;
 mod auth;
 pub mod backfill;

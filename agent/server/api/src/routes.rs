@@ -241,6 +241,7 @@ pub(super) fn api() -> Routes {
         .asks::<NewsQuery>()
         .gives::<serde_json::Value>();
     fleet_settings::add_to(&mut api);
+    super::access::add_to(&mut api);
     page::add_to(&mut api);
     api
 }

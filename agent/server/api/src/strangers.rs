@@ -1,30 +1,67 @@
 //! Who is connected to this node's MediaMTX and has no login that would let it in again.
 
-use std::net::SocketAddr;
-
 use mtxfleet_auth::{Doorman, Question};
 use mtxfleet_config_reader::FLEET_USER;
-use mtxfleet_mediamtx::MediaMtx;
-use mtxfleet_node::server::sample::ServerProblem;
-use mtxfleet_wire::StrangerView;
+use mtxfleet_mediamtx::{ClientSession, MediaMtx};
+use mtxfleet_node::server::sample::{Protocol, ServerProblem, SessionState};
+use mtxfleet_wire::{StrangerView, split_ticket_user};
 
 /// All of them now.
 ///
 /// # Errors
 /// MediaMTX does not say who is connected.
 pub async fn here(mediamtx: &MediaMtx, doorman: &Doorman) -> Result<Vec<StrangerView>, ServerProblem> {
-    let mut clients = mediamtx.clients().await?;
-    clients.retain(|client| client.user != FLEET_USER && !doorman.knows(&question(client)));
-    Ok(clients)
+    Ok(mediamtx.clients().await?.into_iter().filter_map(|session| without_credentials(session, doorman)).collect())
 }
 
-fn question(client: &StrangerView) -> Question {
-    let ip = client.address.parse::<SocketAddr>().map(|remote| remote.ip().to_canonical().to_string());
-    Question {
-        ip: ip.unwrap_or_default(),
-        user: client.user.clone(),
-        action: if client.publishes { "publish" } else { "read" }.to_owned(),
-        path: client.stream.clone(),
+fn without_credentials(session: ClientSession, doorman: &Doorman) -> Option<StrangerView> {
+    let publishes = session.state == SessionState::Publish;
+    // MediaMTX does not list the `Authorization: Bearer` header, so a client over HTTP may always have sent a token.
+    let unlisted_token = matches!(session.protocol, Protocol::Hls | Protocol::WebRtc).then(|| "unlisted".to_owned());
+    let question = Question {
+        ip: session.ip().map(|ip| ip.to_string()).unwrap_or_default(),
+        user: split_ticket_user(&session.user).0.to_owned(),
+        token: session.parameter("token").or_else(|| session.parameter("jwt")).or(unlisted_token).unwrap_or_default(),
+        action: if publishes { "publish" } else { "read" }.to_owned(),
+        path: session.stream,
         ..Question::default()
+    };
+    if session.state == SessionState::Idle || session.user == FLEET_USER || doorman.knows(&question) {
+        return None;
+    }
+    let (protocol, address) = (session.protocol.to_string(), session.address);
+    Some(StrangerView { stream: question.path, publishes, protocol, address, user: question.user })
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_auth::Access;
+    use mtxfleet_wire::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn client_with_a_token_is_reported_only_where_tokens_are_not_accepted() {
+        mtxfleet_sys::tls::install_crypto();
+        let closed = Access { users: Vec::new(), ..Access::of_everybody() };
+        let external = Access { http: Some("http://127.0.0.1:1/".parse().unwrap()), ..closed.clone() };
+        let [closed, external] = [closed, external].map(|access| Doorman::new(Some(&access), Vec::new()).unwrap());
+        let is_reported = |doorman: &Doorman, protocol, query: &str| {
+            let session = ClientSession {
+                protocol,
+                id: "1".to_owned(),
+                created: UnixMillis(0),
+                state: SessionState::Read,
+                stream: "cam1".to_owned(),
+                query: query.to_owned(),
+                user: String::new(),
+                address: "10.0.0.9:5000".to_owned(),
+            };
+            without_credentials(session, doorman).is_some()
+        };
+        for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")] {
+            assert!(!is_reported(&external, protocol, query) && is_reported(&closed, protocol, query), "{query}");
+        }
+        assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));
     }
 }

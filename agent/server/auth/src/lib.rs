@@ -14,29 +14,32 @@
 pub mod fuzzing;
 mod jwt;
 pub mod password;
+pub mod revocation;
 mod rules;
 mod server;
 pub mod settings;
+pub mod ticket;
+mod verifier;
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
-use mtxfleet_config_reader::Credentials;
+use mtxfleet_config_reader::{ClusterKey, Credentials};
 use mtxfleet_node::verdict::kinds;
 use mtxfleet_sys::figures;
 use mtxfleet_sys::figures::Collector;
 use mtxfleet_sys::last_error::{Finder, LastError};
-use mtxfleet_wire::{Attempt, Mono, NodeId, Refusals};
+use mtxfleet_wire::{Attempt, BasicCredentials, Mono, NodeId, Refusals};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use url::Url;
 
 use self::rules::User;
+use self::verifier::Verifier;
 
 pub use mediamtx_config::Network;
 pub use server::DoormanServer;
@@ -85,8 +88,8 @@ pub struct Doorman {
     client: reqwest::Client,
     /// For keys of tokens, which may lie behind a proxy.
     jwks: reqwest::Client,
-    places: Arc<Semaphore>,
-    places_here: Arc<Semaphore>,
+    verifier: Verifier,
+    recordings_verifier: Verifier,
     counts: Counts,
     refusals: Mutex<Refusals>,
     began: Instant,
@@ -123,8 +126,8 @@ impl Doorman {
             rules: RwLock::default(),
             client,
             jwks: builder().build()?,
-            places: Arc::new(Semaphore::new(TRIED_AT_ONCE)),
-            places_here: Arc::new(Semaphore::new(TRIED_HERE)),
+            verifier: Verifier::new(TRIED_AT_ONCE),
+            recordings_verifier: Verifier::new(TRIED_HERE),
             counts: Counts::default(),
             refusals: Mutex::default(),
             began: Instant::now(),
@@ -133,7 +136,7 @@ impl Doorman {
         Ok(doorman)
     }
 
-    /// Answers by these from now on; without `[access]` everybody is a user. Who is connected stays.
+    /// Answers by these from now on; without `[access]` everybody is a user.
     pub fn follow(&self, access: Option<&Access>, fleet: Vec<Credentials>) {
         let (guards, open, before) = (access.is_some(), Access::of_everybody(), self.rules());
         let access = access.unwrap_or(&open);
@@ -157,7 +160,8 @@ impl Doorman {
     /// Whether this login, whatever its password, may do this once nobody gets in without one. Whom a login server knows nobody can say.
     pub fn knows(&self, question: &Question) -> bool {
         let rules = self.rules();
-        let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && !question.user.is_empty();
+        let has_credentials = !question.user.is_empty() || !question.token.is_empty();
+        let is_elsewhere = (rules.http.is_some() || rules.tokens.is_some()) && has_credentials;
         is_elsewhere || self.has_user(question)
     }
 
@@ -225,30 +229,31 @@ impl Doorman {
 
     async fn is_user(&self, question: &Question, is_here: bool) -> bool {
         let Rules { users, .. } = &*self.rules();
-        let places = if is_here { &self.places_here } else { &self.places };
-        let is = async |hashed: String| {
-            let given = question.password.clone();
-            let Ok(place) = Arc::clone(places).acquire_owned().await else { return false };
-            let tried = tokio::task::spawn_blocking(move || {
-                // Also when who asked has gone.
-                let _place = place;
-                password::is(&hashed, &given)
-            });
-            tried.await.unwrap_or(false)
-        };
-        let mut is_known = false;
-        for user in users.iter().filter(|user| user.may(question)) {
-            let Some(hashed) = &user.password else { return true };
-            is_known = true;
-            if is(hashed.clone()).await {
-                return true;
-            }
+        let verifier = if is_here { &self.recordings_verifier } else { &self.verifier };
+        let permitted = users.iter().filter(|user| user.may(question));
+        // An entry without a password admits the client immediately.
+        let Some(hashes) = permitted.map(|user| user.password.clone()).collect::<Option<Vec<_>>>() else { return true };
+        if hashes.is_empty() && is_here && !question.password.is_empty() {
+            // Hash anyway, so that the response time does not reveal which user names exist.
+            let any = users.iter().find_map(|user| user.password.clone());
+            verifier.matching(Vec::from_iter(any), &question.password).await;
         }
-        let any = users.iter().find_map(|user| user.password.as_ref());
-        if let Some(hashed) = any.filter(|_| is_here && !is_known && !question.password.is_empty()) {
-            is(hashed.clone()).await;
+        !verifier.matching(hashes, &question.password).await.is_empty()
+    }
+
+    /// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
+    /// client's own credentials give the correct result at MediaMTX.
+    pub async fn ticket(&self, key: &ClusterKey, BasicCredentials { user, password }: &BasicCredentials) -> Option<BasicCredentials> {
+        let rules = self.rules();
+        let entries = rules.users.iter().filter(|entry| entry.name == *user);
+        let hashes: Vec<String> = entries.filter_map(|entry| entry.password.clone()).collect();
+        let refused = ticket::for_wrong_password(user, hashes.first()?);
+        match &self.verifier.matching(hashes, password).await[..] {
+            [] => Some(refused),
+            [hash] => Some(ticket::issue(key, user, hash)),
+            // The same password is stored with several salts, and no single ticket has the permissions of all those entries.
+            _ => None,
         }
-        false
     }
 
     async fn has_token(&self, question: &Question) -> bool {

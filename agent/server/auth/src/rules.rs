@@ -20,21 +20,22 @@ impl Permission {
     pub(super) fn allows(&self, question: &Question) -> bool {
         let has_path = matches!(question.action.as_str(), "publish" | "read" | "playback");
         self.action == question.action
-            && match self.path.as_deref().unwrap_or_default() {
-                _ if !has_path => true,
-                "" => true,
-                path => match path.strip_prefix('~') {
-                    Some(pattern) => regex_lite::Regex::new(pattern).is_ok_and(|regex| regex.is_match(&question.path)),
-                    None => path == question.path,
-                },
-            }
+            && (!has_path || path_matches(self.path.as_deref().unwrap_or_default(), &question.path))
+    }
+}
+
+/// Whether the path of a permission covers a stream. An empty path covers all streams, and `~` starts a regular expression.
+pub(super) fn path_matches(path: &str, stream: &str) -> bool {
+    match path.strip_prefix('~') {
+        Some(pattern) => regex_lite::Regex::new(pattern).is_ok_and(|regex| regex.is_match(stream)),
+        None => path.is_empty() || path == stream,
     }
 }
 
 /// One of `[[access.user]]`.
 #[derive(Debug)]
 pub(super) struct User {
-    name: String,
+    pub(super) name: String,
     /// Its hash; `None`: whoever comes from `networks`.
     pub(super) password: Option<String>,
     networks: Vec<Network>,

@@ -30,6 +30,8 @@ pub struct Access {
     pub origins: Option<Vec<String>>,
     /// When the next password ends.
     pub next_end: Option<UnixMillis>,
+    /// The node has not received the fleet settings yet, and admits no client until it has.
+    pub is_provisional: bool,
 }
 
 /// JSON web tokens with MediaMTX's claim in them.
@@ -47,12 +49,13 @@ impl Access {
         let users = vec![User::anyone([Action::Publish, Action::Read])];
         // MediaMTX need not ask for these.
         let doorman = ([127, 0, 0, 1], 0).into();
-        Self { users, http: None, tokens: None, doorman, balancers: Vec::new(), origins: None, next_end: None }
+        let (balancers, is_provisional) = (Vec::new(), false);
+        Self { users, http: None, tokens: None, doorman, balancers, origins: None, next_end: None, is_provisional }
     }
 
     /// Nobody gets in.
     pub fn of_nobody() -> Self {
-        Self { users: Vec::new(), ..Self::of_everybody() }
+        Self { users: Vec::new(), is_provisional: true, ..Self::of_everybody() }
     }
 
     /// Somebody beside the users' list has a say, so that MediaMTX must ask.
@@ -174,7 +177,7 @@ pub fn access(section: &Section<'_>, is_strict: bool) -> Option<Access> {
     }
     let origins = section.has("origins").then_some(origins);
     let tokens = jwks.map(|jwks| Tokens { jwks, issuer, audience, claim });
-    Some(Access { users, http, tokens, doorman, balancers, origins, next_end })
+    Some(Access { users, http, tokens, doorman, balancers, origins, next_end, is_provisional: false })
 }
 
 fn is_here(url: &Url) -> bool {

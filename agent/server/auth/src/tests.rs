@@ -78,7 +78,7 @@ async fn passwords_tried_for_recordings_hold_up_nobody_at_mediamtx_and_tell_no_n
          recordings = [\"*\"]\n"
     ));
     let login = |action: &str, user: &str| question(action, "cam1", "10.0.0.9", user, "s3cret");
-    let busy = doorman.places_here.acquire_many(TRIED_HERE as u32).await.unwrap();
+    let busy = doorman.recordings_verifier.permits.acquire_many(TRIED_HERE as u32).await.unwrap();
     assert!(doorman.allows(&login("read", "gate")).await);
     for user in ["gate", "nobody"] {
         let asked = login("playback", user);
@@ -218,4 +218,28 @@ async fn a_login_server_that_is_away_is_found_until_it_answers_or_nobody_asks_fo
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(301)).await;
     assert_eq!(found(), "");
+}
+
+#[tokio::test]
+async fn cached_password_grants_no_other_path_action_or_address_and_ends_with_its_user() {
+    let hash = password::hash("s3cret").unwrap();
+    let doorman = doorman(&format!(
+        "balancers = []\n[[access.user]]\nname = \"anna\"\npassword = \"{hash}\"\nnetworks = [\"10.1.0.0/16\"]\nwatch = [\"gate\"]\n"
+    ));
+    let allows = async |action, path, ip| doorman.allows(&question(action, path, ip, "anna", "s3cret")).await;
+    assert!(allows("read", "gate", "10.1.0.1").await);
+    assert!(!allows("read", "yard", "10.1.0.1").await);
+    assert!(!allows("publish", "gate", "10.1.0.1").await);
+    assert!(!allows("read", "gate", "10.2.0.1").await);
+
+    let key = ClusterKey::new([1; 32]);
+    let ticket = async |password: &str| {
+        doorman.ticket(&key, &BasicCredentials { user: "anna".to_owned(), password: password.to_owned() }).await
+    };
+    assert_eq!(ticket("s3cret").await, Some(ticket::issue(&key, "anna", &hash)));
+    assert_eq!(ticket("guess").await, Some(ticket::for_wrong_password("anna", &hash)));
+
+    doorman.follow(Some(&Access::of_nobody()), Vec::new());
+    assert!(!allows("read", "gate", "10.1.0.1").await);
+    assert_eq!(ticket("s3cret").await, None);
 }

@@ -1,29 +1,13 @@
 //! The connection for acting, and what is asked through it by more than one. Each exchange has its own time limit.
 
 use hyper::Method;
-use mtxfleet_wire::{StrangerView, StreamName};
+use mtxfleet_wire::StreamName;
 
 use super::client::Client;
-use super::listing::{self, Configured, PROTOCOLS};
+use super::listing::{self, Configured};
 use super::{MediaMtx, ServerProblem};
 
 impl MediaMtx {
-    /// Everybody who publishes or reads, members too, with the login that it has shown: told as one who has none would be.
-    ///
-    /// # Errors
-    /// As [`Self::sample`].
-    pub async fn clients(&self) -> Result<Vec<StrangerView>, ServerProblem> {
-        let list = async |client: &mut Client| {
-            let mut all = Vec::new();
-            for protocol in PROTOCOLS {
-                all.extend(listing::clients(client, protocol).await?.into_iter().flatten());
-            }
-            all.retain(|client: &StrangerView| !client.stream.is_empty());
-            Ok(all)
-        };
-        self.act(list).await
-    }
-
     /// Every path of the configuration.
     pub(super) async fn configured(&self) -> Result<Vec<Configured>, ServerProblem> {
         let paths = self.act(async |client: &mut Client| listing::configured(client).await).await?;

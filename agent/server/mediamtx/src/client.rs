@@ -97,6 +97,10 @@ impl Client {
         self.connections
     }
 
+    pub(super) fn host(&self) -> &str {
+        &self.host
+    }
+
     pub(super) async fn get(&mut self, path_and_query: &str) -> Answer<'_> {
         self.exchange(Method::GET, path_and_query, Bytes::new()).await
     }

@@ -8,8 +8,10 @@
 
 mod acting;
 pub mod camera;
+mod certificate;
 pub mod checks;
 mod client;
+mod clients;
 mod closing;
 pub mod file;
 #[doc(hidden)]
@@ -40,6 +42,7 @@ use tokio::sync::{Mutex, watch};
 use url::Url;
 
 pub use client::SettingsError;
+pub use clients::ClientSession;
 pub use looking::look_at_server;
 pub use mtxfleet_config_reader::Credentials;
 pub use mtxfleet_sys::rfc3339;
@@ -95,6 +98,7 @@ pub struct MediaMtx {
     marks: watch::Sender<Marks>,
     /// Its port for RTSP through TLS where it speaks nothing else, as last seen; 0 where it does.
     pub tls_only_at: Arc<AtomicU16>,
+    known_users: Mutex<clients::KnownUsers>,
 }
 
 #[derive(Debug)]
@@ -109,6 +113,7 @@ struct Looking {
     /// Until when its configuration is believed to be as it was read last.
     configured_until: Option<Mono>,
     own_file: Arc<OwnFile>,
+    certificate: certificate::CertificateProbe,
     marks: watch::Sender<Marks>,
     /// What was odd about the last answer, if it was, and when that was.
     odd: Option<(Mono, String)>,
@@ -132,6 +137,7 @@ impl MediaMtx {
                 counts: Default::default(),
                 configured_until: None,
                 own_file: Arc::default(),
+                certificate: certificate::CertificateProbe::default(),
                 marks: marks.clone(),
                 odd: None,
             }),
@@ -142,6 +148,7 @@ impl MediaMtx {
             starts: watch::Sender::default(),
             marks,
             tls_only_at: Arc::default(),
+            known_users: Mutex::default(),
         })
     }
 
@@ -252,7 +259,7 @@ impl Looking {
 
     async fn read_configuration(&mut self, at: Mono, paths: &[PathSample]) -> Result<(), ServerProblem> {
         // What it does not say is no illness.
-        let mut file = openness::read(&mut self.client).await.unwrap_or_default();
+        let mut file = openness::read(&mut self.client, &mut self.certificate).await.unwrap_or_default();
         let marks = match listing::own_file(&mut self.client, &mut file).await {
             Err(ServerProblem::Odd(_)) => Marks::new(),
             read => read?,

@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 
 use mtxfleet_node::server::sample::{OwnFile, PathSample, Protocol, ServerProblem, SessionSample, SessionState, Takes};
-use mtxfleet_wire::StrangerView;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::error::Category;
 
+use super::ClientSession;
 use super::client::{Client, excerpt};
 use super::closing::is_added;
 use super::paths_by_file::Marks;
@@ -63,17 +63,18 @@ pub(super) async fn sessions(
     read_whole(client, list(protocol), |body| parse_sessions(protocol, body), |session| &session.id).await
 }
 
-/// With the login that each has shown; one that does nothing has no path. `None`: this protocol is off.
-pub(super) async fn clients(
-    client: &mut Client,
-    protocol: Protocol,
-) -> Result<Option<Vec<StrangerView>>, ServerProblem> {
-    let client_of = |RawClient { state, path, user, remote_addr }| {
-        let stream = if state.as_deref() == Some("idle") { String::new() } else { path };
-        let publishes = state.as_deref() == Some("publish");
-        Ok(StrangerView { stream, publishes, protocol: protocol.to_string(), address: remote_addr, user })
+/// With the login that each has shown. `None`: this protocol is off.
+pub(super) async fn clients(client: &mut Client, protocol: Protocol) -> Result<Option<Vec<ClientSession>>, ServerProblem> {
+    let session = |RawClient { id, created, state, path, query, user, remote_addr }| {
+        let state = match state.as_deref() {
+            Some("idle") => SessionState::Idle,
+            Some("publish") => SessionState::Publish,
+            _ => SessionState::Read,
+        };
+        let created = rfc3339::parse(&created).unwrap_or_default();
+        Ok(ClientSession { protocol, id, created, state, stream: path, query, user, address: remote_addr })
     };
-    read_whole(client, list(protocol), |body| parse(body, client_of), |client| &client.address).await
+    read_whole(client, list(protocol), |body| parse(body, session), |session| &session.id).await
 }
 
 /// How many sessions there are; of one page with one of them on it. `None`: this protocol is off.
@@ -236,6 +237,11 @@ struct RawSource {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawClient {
+    id: String,
+    #[serde(default)]
+    created: String,
+    #[serde(default)]
+    query: String,
     /// HLS sessions have none: they only read.
     state: Option<String>,
     #[serde(default)]

@@ -1,10 +1,13 @@
 //! How open the server is, to whom and through what: what it says of itself, whoever wrote its file.
 
+use std::collections::HashSet;
+
 use mtxfleet_config_reader::FLEET_USER;
 use mtxfleet_node::server::sample::{Open, OwnFile};
 use mtxfleet_wire::{Rtsps, pem_of};
 use serde::Deserialize;
 
+use super::certificate::CertificateProbe;
 use super::client::Client;
 use super::settings::FLEET_PEM;
 
@@ -45,20 +48,37 @@ struct Permission {
 }
 
 /// As far as the global settings say it; `None`: they cannot be read.
-pub(super) async fn read(client: &mut Client) -> Option<OwnFile> {
+pub(super) async fn read(client: &mut Client, probe: &mut CertificateProbe) -> Option<OwnFile> {
     let global: Global = serde_json::from_slice(client.get("/v3/config/global/get").await.ok()??).ok()?;
     let for_players = [&global.hls_server_cert, &global.webrtc_server_cert, &global.rtmp_server_cert];
+    let mut rtsps = global.rtsps().await;
+    if let (None, Some(port)) = (&rtsps, global.tls_only_at()) {
+        let host = global.tls_host().unwrap_or_else(|| client.host());
+        rtsps = probe.fingerprint(host, port).await.map(|fingerprint| Rtsps { port, fingerprint });
+    }
     Some(OwnFile {
         open: Some(Open { publish: global.lets_anybody("publish"), watch: global.lets_anybody("read") }),
         lacks_fleet: global.lacks_fleet(),
         tls_only_at: global.tls_only_at(),
-        rtsps: global.rtsps().await,
+        rtsps,
         players_by_tls: for_players.iter().any(|file| file.rsplit('/').next() == Some(FLEET_PEM)),
         ..OwnFile::default()
     })
 }
 
+/// Returns the user names in MediaMTX's global configuration, or `None` if MediaMTX does not authenticate with them.
+pub(super) fn internal_users(config: &str) -> Option<HashSet<String>> {
+    let global = serde_json::from_str::<Global>(config).ok().filter(|global| global.auth_method == "internal")?;
+    Some(global.auth_internal_users?.into_iter().map(|user| user.user).collect())
+}
+
 impl Global {
+    /// The host of the RTSPS listener, or `None` if it listens on all addresses.
+    fn tls_host(&self) -> Option<&str> {
+        let host = self.rtsps_address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        (!["", "0.0.0.0", "::"].contains(&host)).then_some(host)
+    }
+
     fn tls_port(&self) -> Option<u16> {
         let port = self.rtsps_address.rsplit_once(':')?.1.parse().ok()?;
         ["optional", "strict"].contains(&self.rtsp_encryption.as_str()).then_some(port)

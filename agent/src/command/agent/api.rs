@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use anyhow::Context as _;
+use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::Role;
 use tokio::sync::mpsc;
@@ -17,6 +18,7 @@ use crate::edge::availability_file::AvailabilityFile;
 use crate::edge::forwarder::Forwarder;
 use crate::edge::http::{EventFeed, HttpServer, HttpSettings, PlaybackSettings};
 use crate::edge::registry::RegistryHandle;
+use crate::edge::revocation::{self, Revoker};
 use crate::edge::systemd::Systemd;
 use crate::edge::webhook::Webhooks;
 use crate::edge::{backfill, cloud, frames_lost, strangers};
@@ -54,6 +56,17 @@ impl Api {
             snapshots.clone(),
         ));
 
+        let (revocations, (file, ledger)) = (Arc::<Revocations>::default(), wiring.file(revocation::FILE)?);
+        *revocations.ledger() = ledger.unwrap_or_default();
+        let revoker = Revoker {
+            revocations: Arc::clone(&revocations),
+            mediamtx: Arc::clone(mediamtx),
+            file,
+            access: wiring.watch(|config| config.access.clone()),
+            unwritten: wiring.unwritten.subscribe(),
+        };
+        tokio::spawn(revoker.run());
+
         let records = node.role == Role::Ingestion;
         let folder = config.mediamtx.recording_dir.clone().filter(|_| records);
         let signer =
@@ -81,7 +94,7 @@ impl Api {
             workers: fleet.registry.as_ref().map(RegistryHandle::worker_records),
             record: availability.path.clone(),
             reloads: configuration.reload.clone(),
-            settings: configuration.settings_handle(mediamtx, doorman),
+            settings: configuration.settings_handle(mediamtx, doorman, revocations),
         };
         let (feed, (requests_in, requests)) = (EventFeed::default(), mpsc::channel(64));
         let server =

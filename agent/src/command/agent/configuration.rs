@@ -3,6 +3,7 @@
 use std::convert::identity;
 use std::sync::Arc;
 
+use mtxfleet_auth::revocation::Revocations;
 use mtxfleet_fleet_settings::History;
 use mtxfleet_wire::{SettingsReport, Terms};
 use tokio::sync::{mpsc, watch};
@@ -50,7 +51,7 @@ impl Configuration {
         settings::report(&self.saved, &self.cluster)
     }
 
-    pub(super) fn settings_handle(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>) -> SettingsHandle {
+    pub(super) fn settings_handle(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>, revocations: Arc<Revocations>) -> SettingsHandle {
         SettingsHandle {
             history: self.history.subscribe(),
             changes: self.change.clone(),
@@ -58,6 +59,7 @@ impl Configuration {
             key: self.cluster.key,
             mediamtx: Arc::clone(mediamtx),
             doorman: Arc::clone(doorman),
+            revocations,
         }
     }
 

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use mediamtx_config::{
     Common, Credential, DistributionServer, Document, FleetWide, Hls, IngestionServer, Recording, RtspEncryption,
 };
+use mtxfleet_auth::ticket;
 use mtxfleet_tls::Identity;
 use mtxfleet_wire::{Role, text_of};
 use url::Url;
@@ -72,12 +73,15 @@ pub fn fleets(config: &Config) -> anyhow::Result<Document> {
         players_pem: (config.cluster.tls == ClusterTls::All).then(|| rendered.fleet_pem.display().to_string()),
         ..usual
     };
+    let auth = config.access.as_ref().unwrap_or(&Access::of_everybody()).auth(config.node.role);
+    // Tickets must leave the file together with their passwords, so only a file that the agent maintains has them.
+    let auth = ticket::add_entries(auth, config.cluster.good_keys().filter(|_| rendered.file.is_some()));
     let common = Common {
         fleet: fleet.clone(),
         rtsp,
         api,
         metrics,
-        auth: config.access.as_ref().unwrap_or(&Access::of_everybody()).auth(config.node.role),
+        auth,
         // As it was before there was [access]: programs of the same machine may read what MediaMTX says.
         anonymous_loopback_api: config.access.is_none(),
         trusted_proxies: config.access.iter().flat_map(|access| &access.balancers).map(ToString::to_string).collect(),

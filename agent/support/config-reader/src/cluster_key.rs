@@ -21,6 +21,8 @@ const AGENT_TLS_LABEL: &[u8] = b"mtxfleet agent certificate v1";
 
 const SERVER_TLS_LABEL: &[u8] = b"mtxfleet server certificate v1";
 
+const TICKET_LABEL: &[u8] = b"mtxfleet ticket v1";
+
 const INVENTORY_LABEL: &[u8] = b"mtxfleet camera inventory v1";
 
 /// 32 bytes, written as 64 hexadecimal digits. `Debug` shows none of them.
@@ -97,6 +99,11 @@ impl ClusterKey {
         let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(&self.0).expect("HMAC takes keys of any length");
         parts.iter().for_each(|part| mac.update(part));
         mac.finalize().into_bytes().into()
+    }
+
+    /// Returns the 128-bit password of the ticket that replaces a user's password with the given hash.
+    pub fn ticket_password(&self, user: &str, hash: &str) -> String {
+        self.derived::<16>(&[TICKET_LABEL, user.as_bytes(), b":", hash.as_bytes()])
     }
 
     pub fn fleet_credentials(&self) -> Credentials {

@@ -93,7 +93,7 @@ impl Node {
         // As others reach the plain port.
         let shift =
             port(&facts.rtsp).zip(port(&self.settings.own_rtsp)).map_or(0, |(far, near)| far.wrapping_sub(near));
-        let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some());
+        let rtsps = file.rtsps.clone().filter(|_| facts.tls.agent.is_some() || file.tls_only_at.is_some());
         let rtsps = rtsps.map(|rtsps| Rtsps { port: rtsps.port.wrapping_add(shift), ..rtsps });
         let tls = NodeTls { rtsps, players: file.players_by_tls, ..facts.tls.clone() };
         if tls.is_none() { NodeTls::default() } else { tls }

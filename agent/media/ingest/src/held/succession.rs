@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_fanout::message::parse;
-use mtxfleet_rtsp::{Call, Errand, Socket, adopt, file, path};
+use mtxfleet_rtsp::{Call, Errand, Socket, adopt, file, path, request_bytes, user_of};
 use mtxfleet_wire::{Mono, NodeId};
 use rtsp_types::{Message, Request};
 use serde::{Deserialize, Serialize};
 
 use super::{Event, Held};
 use crate::Publishing;
-use crate::handshake::{self, Handshake};
+use crate::handshake::Handshake;
 
 #[derive(Serialize, Deserialize)]
 struct Handover {
     client: SocketAddr,
+    /// Absent when a process of an earlier release hands the camera over.
+    user: Option<String>,
     announce: Vec<u8>,
     setups: Vec<(Vec<u8>, u8)>,
     record: Vec<u8>,
@@ -52,9 +54,10 @@ impl Held {
         let (now, handshake) = (self.now, &self.handshake);
         let handover = Handover {
             client: handshake.client,
-            announce: handshake::bytes(&handshake.announce),
-            setups: handshake.setups.iter().map(|(setup, channel)| (handshake::bytes(setup), *channel)).collect(),
-            record: handshake::bytes(&handshake.record),
+            user: Some(handshake.user.clone()),
+            announce: request_bytes(&handshake.announce),
+            setups: handshake.setups.iter().map(|(setup, channel)| (request_bytes(setup), *channel)).collect(),
+            record: request_bytes(&handshake.record),
             session: self.session.clone(),
             read: self.read.to_vec(),
             answers: self.answers.to_vec(),
@@ -75,9 +78,12 @@ pub(crate) async fn take_over(publishing: &Arc<Publishing>, mut call: Call) -> i
     let (kept, _) = call.receive().await?;
     let [camera, node] = files.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
     let setups = handover.setups.iter().map(|(setup, channel)| Ok((request(setup)?, *channel)));
+    let announce = request(&handover.announce)?;
     let handshake = Handshake {
         client: handover.client,
-        announce: request(&handover.announce)?,
+        user: handover.user.unwrap_or_else(|| user_of(&announce)),
+        authenticated: tokio::time::Instant::now(),
+        announce,
         setups: setups.collect::<io::Result<_>>()?,
         record: request(&handover.record)?,
     };

@@ -66,6 +66,8 @@ async fn connect(answer: &'static str) -> (Arc<Publishing>, DuplexStream, JoinHa
 
 fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, DuplexStream, JoinHandle<()>) {
     let publishing = Publishing::new(PublishSettings {
+        tickets: Arc::default(),
+        sessions: Sessions::default(),
         nodes,
         send_proxy: false,
         successor: Successor::default(),
@@ -74,7 +76,7 @@ fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, Du
     let (camera, socket) = duplex(64 * 1024);
     let client = ([192, 0, 2, 1], 5000).into();
     let serving = Arc::clone(&publishing);
-    let served = tokio::spawn(async move { drop(serving.serve(Socket::Right(Box::new(socket)), client).await) });
+    let served = tokio::spawn(async move { drop(serving.serve(Socket::Right(Box::new(socket)), client, &Slot::default()).await) });
     (publishing, camera, served)
 }
 

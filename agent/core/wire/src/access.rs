@@ -1,0 +1,103 @@
+//! Request and response bodies for tickets and revocations. A balancer exchanges a client's password for a ticket that MediaMTX
+//! verifies cheaply, and asks the agents which of its sessions have lost their access.
+
+use serde::{Deserialize, Serialize};
+
+use crate::UnixMillis;
+
+/// Separates the user's name from the password tag in the user name of a ticket.
+const TICKET_SEPARATOR: &str = ".ticket-";
+
+/// Returns the user name of a ticket. `tag` identifies which of the user's passwords the ticket was issued for.
+pub fn ticket_user(name: &str, tag: &str) -> String {
+    format!("{name}{TICKET_SEPARATOR}{tag}")
+}
+
+/// Splits the user name of a session into the user's own name and, if the session used a ticket, the password tag.
+pub fn split_ticket_user(user: &str) -> (&str, Option<&str>) {
+    user.rsplit_once(TICKET_SEPARATOR).map_or((user, None), |(name, tag)| (name, Some(tag)))
+}
+
+/// A user name and a password.
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BasicCredentials {
+    pub user: String,
+    pub password: String,
+}
+
+impl std::fmt::Debug for BasicCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BasicCredentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// Response of `POST /v1/tickets`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TicketView {
+    /// The credentials to send to this node's MediaMTX. If absent, send the client's own credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ticket: Option<BasicCredentials>,
+}
+
+/// A camera or viewer that is connected to a balancer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct BalancerSession {
+    /// The user name that the node accepted. Empty for an anonymous client.
+    pub user: String,
+    /// The client's IP address. Empty if the nodes see the balancer's address instead.
+    pub address: String,
+    pub publishes: bool,
+    pub stream: String,
+    /// Milliseconds since the client authenticated.
+    pub age_ms: u64,
+}
+
+/// Body of `POST /v1/revocations/check`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SessionCheck {
+    /// The balancer's name.
+    pub balancer: String,
+    pub sessions: Vec<BalancerSession>,
+}
+
+/// Response of `POST /v1/revocations/check`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SessionCheckResult {
+    /// Changes whenever this agent might give a different result. Zero if no access was revoked recently.
+    pub revision: u64,
+    /// Indices of the sessions that the balancer must disconnect.
+    pub revoked: Vec<usize>,
+}
+
+/// A session that was disconnected because its access was revoked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct EndedSession {
+    pub at: UnixMillis,
+    pub user: String,
+    pub stream: String,
+    pub publishes: bool,
+    /// The balancer that held the session. Absent for a session at the node's MediaMTX.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancer: Option<String>,
+    /// The name of the worker, if the session was a worker's leg.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub worker: Option<String>,
+}
+
+/// Response of `GET /v1/revocations`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RevocationsView {
+    /// The current time on this agent's clock.
+    pub at: UnixMillis,
+    /// True while the agent may still disconnect sessions for the latest change.
+    pub in_progress: bool,
+    /// The most recently ended sessions, oldest first.
+    pub ended: Vec<EndedSession>,
+}

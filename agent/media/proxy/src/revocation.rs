@@ -1,0 +1,91 @@
+//! Disconnects the balancer's cameras and viewers whose access was revoked. The balancer does not know the users, so it asks the
+//! agents in turn. It sends its sessions only to an agent whose revision has changed, and it never sends a password.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::{AgentClient, Sessions};
+use mtxfleet_wire::{BalancerSession, NodeId, SessionCheck, SessionCheckResult};
+use tokio::sync::watch;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An agent may be down or run an earlier release. One poll tries at most this many.
+const MAX_AGENTS_PER_POLL: usize = 4;
+
+/// The agent accepts 256 KiB. This leaves room for JSON escapes.
+const MAX_REQUEST_BYTES: usize = 40 * 1024;
+
+/// Approximate size of a session in JSON, without its names.
+const SESSION_OVERHEAD_BYTES: usize = 100;
+
+pub(super) struct RevocationPoller {
+    balancer: String,
+    sessions: Sessions,
+    agents: AgentClient,
+    /// The revision of each agent when it last checked all sessions.
+    revisions: HashMap<NodeId, u64>,
+}
+
+impl RevocationPoller {
+    pub(super) fn new(balancer: &str, sessions: Sessions) -> Self {
+        Self { balancer: balancer.to_owned(), sessions, agents: AgentClient::default(), revisions: HashMap::new() }
+    }
+
+    /// Runs for as long as the process.
+    pub(super) async fn run(mut self, nodes: watch::Receiver<Arc<Vec<Node>>>) {
+        let mut turn = 0_usize;
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.sessions.is_empty() {
+                continue;
+            }
+            let nodes = Arc::clone(&nodes.borrow());
+            self.revisions.retain(|id, _| nodes.iter().any(|node| node.id == *id));
+            let responding: Vec<&Node> = nodes.iter().filter(|node| node.answers).collect();
+            let candidates = if responding.is_empty() { nodes.iter().collect() } else { responding };
+            for _ in 0..candidates.len().min(MAX_AGENTS_PER_POLL) {
+                turn = turn.wrapping_add(1);
+                let node = candidates[turn % candidates.len()];
+                match self.poll(node).await {
+                    Ok(()) => break,
+                    Err(error) => tracing::debug!(node = %node.id, %error, "cannot ask for revoked sessions"),
+                }
+            }
+        }
+    }
+
+    async fn poll(&mut self, node: &Node) -> io::Result<()> {
+        let revision = self.check(node, Vec::new()).await?.revision;
+        if revision == self.revisions.get(&node.id).copied().unwrap_or_default() {
+            return Ok(());
+        }
+        let mut remaining = self.sessions.list();
+        while !remaining.is_empty() {
+            let mut bytes = 0;
+            let fitting = remaining.iter().take_while(|(session, _)| {
+                bytes += SESSION_OVERHEAD_BYTES + session.user.len() + session.stream.len();
+                bytes <= MAX_REQUEST_BYTES
+            });
+            let count = fitting.count().max(1);
+            let (sessions, tokens): (Vec<_>, Vec<_>) = remaining.drain(..count).unzip();
+            for index in self.check(node, sessions.clone()).await?.revoked {
+                if let Some((session, token)) = sessions.get(index).zip(tokens.get(index)) {
+                    tracing::info!(user = session.user, stream = session.stream, "disconnecting a client whose access was revoked");
+                    token.cancel();
+                }
+            }
+        }
+        self.revisions.insert(node.id.clone(), revision);
+        Ok(())
+    }
+
+    async fn check(&self, node: &Node, sessions: Vec<BalancerSession>) -> io::Result<SessionCheckResult> {
+        let body = SessionCheck { balancer: self.balancer.clone(), sessions };
+        self.agents.post(node, "/v1/revocations/check", None, &body, REQUEST_TIMEOUT).await
+    }
+}

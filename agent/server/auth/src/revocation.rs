@@ -1,0 +1,211 @@
+//! Decides which open sessions have lost their access. The same rule applies at MediaMTX and at balancers.
+//!
+//! MediaMTX lists a session's user name, but not its password. The [`Ledger`] therefore remembers the grants that were withdrawn.
+//! A session is revoked if a withdrawn grant may have admitted it, and no current grant is known to admit it. Clients that a token
+//! or an authentication server admitted match no user's grant, and stay connected.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use mediamtx_config::Network;
+use mtxfleet_config_reader::FLEET_USER;
+use mtxfleet_wire::{EndedSession, RevocationsView, UnixMillis, split_ticket_user};
+use serde::{Deserialize, Serialize};
+
+use super::Access;
+use super::rules::path_matches;
+use super::ticket::password_tag;
+
+/// Sessions are ended once MediaMTX refuses the old credentials, so that clients cannot reconnect. If its file is not written
+/// within this time, they are ended anyway.
+const MAX_APPLY_WAIT: Duration = Duration::from_secs(3);
+
+/// A node ends a session that may belong to a balancer this much later. The balancer first disconnects the revoked client itself,
+/// and moves a shared stream to another viewer's credentials.
+pub const BALANCER_HEAD_START: Duration = Duration::from_millis(2500);
+
+/// Other nodes and `mtxfleet doorman` may accept the old credentials for a little longer than this node.
+const PROPAGATION_MARGIN: Duration = Duration::from_secs(10);
+
+/// A balancer that reaches no agent for less than this time still learns of a revocation afterwards.
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+const MAX_WITHDRAWN: usize = 10_000;
+const MAX_ENDED: usize = 10_000;
+
+/// One permission of one `[[access.user]]` entry.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Grant {
+    /// The user's name and password tag. `None` if the entry admits clients by their address alone.
+    user: Option<(String, String)>,
+    networks: Vec<String>,
+    action: String,
+    /// A path in MediaMTX's syntax.
+    path: String,
+}
+
+impl Grant {
+    fn all_in(access: &Access) -> impl Iterator<Item = Self> {
+        access.users.iter().flat_map(|user| {
+            user.permissions.iter().map(|permission| Self {
+                user: (!user.password.is_empty()).then(|| (user.user.clone(), password_tag(&user.password))),
+                networks: user.ips.clone(),
+                action: permission.action.name().to_owned(),
+                path: permission.path.clone(),
+            })
+        })
+    }
+
+    /// Whether this is what an open fleet grants. `mtxfleet close` withdraws it without disconnecting anyone.
+    const fn is_open_access(&self) -> bool {
+        self.user.is_none() && self.networks.is_empty() && self.path.is_empty()
+    }
+
+    /// Whether the grant admits the session, assuming that a session without a ticket used this grant's password.
+    fn may_admit(&self, session: &Session<'_>) -> bool {
+        let (name, tag) = split_ticket_user(session.user);
+        let is_in = |address| self.networks.iter().any(|text| text.parse().is_ok_and(|net: Network| net.contains(address)));
+        self.user.as_ref().is_none_or(|user| user.0 == name && tag.is_none_or(|tag| user.1 == tag))
+            && self.action == if session.publishes { "publish" } else { "read" }
+            && (self.networks.is_empty() || session.address.is_some_and(is_in))
+            && path_matches(&self.path, session.stream)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Withdrawal {
+    grant: Grant,
+    noticed: UnixMillis,
+    /// When this node's MediaMTX stopped accepting the grant. `None` while it still does.
+    applied: Option<UnixMillis>,
+}
+
+impl Withdrawal {
+    /// When the first sessions are ended.
+    fn due(&self) -> UnixMillis {
+        let latest = after(self.noticed, MAX_APPLY_WAIT);
+        self.applied.map_or(latest, |applied| applied.min(latest))
+    }
+}
+
+/// An open session.
+#[derive(Debug, Clone, Copy)]
+pub struct Session<'a> {
+    /// The user name that MediaMTX accepted, which may be that of a ticket.
+    pub user: &'a str,
+    pub address: Option<IpAddr>,
+    pub publishes: bool,
+    pub stream: &'a str,
+    pub started: UnixMillis,
+}
+
+/// The current and the recently withdrawn grants. The agent saves the ledger, so a change during a restart is noticed as well.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    granted: BTreeSet<Grant>,
+    /// Oldest first.
+    withdrawn: Vec<Withdrawal>,
+}
+
+impl Ledger {
+    /// Records which grants `access` no longer contains. `None` means that the fleet is open.
+    pub fn update(&mut self, access: Option<&Access>, now: UnixMillis) {
+        if access.is_some_and(|access| access.is_provisional) {
+            return;
+        }
+        let granted: BTreeSet<Grant> = Grant::all_in(access.unwrap_or(&Access::of_everybody())).collect();
+        self.withdrawn.retain(|old| !granted.contains(&old.grant) && now.since(old.noticed) < RETENTION);
+        let withdrawn = self.granted.difference(&granted).filter(|grant| !grant.is_open_access());
+        self.withdrawn.extend(withdrawn.map(|grant| Withdrawal { grant: grant.clone(), noticed: now, applied: None }));
+        self.withdrawn.drain(..self.withdrawn.len().saturating_sub(MAX_WITHDRAWN));
+        self.granted = granted;
+    }
+
+    /// Records that MediaMTX now has the current users.
+    pub fn mark_applied(&mut self, now: UnixMillis) {
+        for withdrawal in &mut self.withdrawn {
+            withdrawal.applied.get_or_insert(now);
+        }
+    }
+
+    /// Changes for as long as [`Self::is_revoked`] may find further sessions. Zero if nothing was withdrawn.
+    pub fn revision(&self, now: UnixMillis) -> u64 {
+        let settled = |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
+        self.withdrawn.iter().map(settled).max().map_or(0, |at| at.0)
+    }
+
+    /// Whether the session must be ended. Only withdrawals that have been due for at least `delay` count.
+    pub fn is_revoked(&self, session: &Session<'_>, now: UnixMillis, delay: Duration) -> bool {
+        if session.user == FLEET_USER {
+            return false;
+        }
+        let has_ticket = split_ticket_user(session.user).1.is_some();
+        let mut due = self.withdrawn.iter().filter(|withdrawal| after(withdrawal.due(), delay) <= now);
+        due.any(|Withdrawal { grant: old, applied, .. }| {
+            if !old.may_admit(session) {
+                return false;
+            }
+            let current: Vec<&Grant> = self.granted.iter().filter(|grant| grant.may_admit(session)).collect();
+            if current.iter().any(|grant| has_ticket || grant.user.is_none() || grant.user == old.user) {
+                return false;
+            }
+            // If the user has another password, only the start time tells which one the session used.
+            let margin = if current.is_empty() { PROPAGATION_MARGIN } else { Duration::ZERO };
+            // A start in the future means that the clock was set back.
+            session.started > now || applied.is_none_or(|applied| session.started <= after(applied, margin))
+        })
+    }
+}
+
+const fn after(at: UnixMillis, duration: Duration) -> UnixMillis {
+    UnixMillis(at.0.saturating_add(duration.as_millis() as u64))
+}
+
+/// The ledger and the sessions that were ended, shared between the task that ends sessions and the HTTP API.
+#[derive(Debug, Default)]
+pub struct Revocations {
+    ledger: Mutex<Ledger>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    /// When the last complete check of MediaMTX's sessions began.
+    checked: UnixMillis,
+    ended: VecDeque<EndedSession>,
+}
+
+impl Revocations {
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn record_ended(&self, session: EndedSession) {
+        let ended = &mut self.progress().ended;
+        if ended.len() == MAX_ENDED {
+            ended.pop_front();
+        }
+        ended.push_back(session);
+    }
+
+    /// Records that every session which was revoked at `began` has been ended.
+    pub fn record_check(&self, began: UnixMillis) {
+        self.progress().checked = began;
+    }
+
+    pub fn view(&self, now: UnixMillis) -> RevocationsView {
+        let last_due = self.ledger().withdrawn.iter().map(Withdrawal::due).max();
+        let progress = self.progress();
+        let in_progress = last_due.is_some_and(|due| progress.checked < after(due, BALANCER_HEAD_START));
+        RevocationsView { at: now, in_progress, ended: progress.ended.iter().cloned().collect() }
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,80 @@
+//! Lists the clients that are connected to MediaMTX with their user names, and the users that MediaMTX would accept.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use hyper::Method;
+use mtxfleet_node::server::sample::{Protocol, ServerProblem, SessionState};
+use mtxfleet_wire::UnixMillis;
+use tokio::time::Instant;
+
+use super::client::Client;
+use super::listing::{self, PROTOCOLS};
+use super::{MediaMtx, openness};
+
+/// When many clients connect together, they share one reading of MediaMTX's configuration.
+const USERS_TTL: Duration = Duration::from_secs(1);
+
+/// A session of any protocol. It has no `Debug`, because the query can contain a password or a token.
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "the query must not reach a log")]
+pub struct ClientSession {
+    pub protocol: Protocol,
+    pub id: String,
+    pub created: UnixMillis,
+    /// An idle session has authenticated, but is paused or has not started.
+    pub state: SessionState,
+    pub stream: String,
+    pub query: String,
+    /// Empty if the client sent no user name.
+    pub user: String,
+    /// The client's `host:port`.
+    pub address: String,
+}
+
+impl ClientSession {
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.address.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical())
+    }
+
+    /// Returns the first value of a query parameter.
+    pub fn parameter(&self, name: &str) -> Option<String> {
+        url::form_urlencoded::parse(self.query.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct KnownUsers {
+    read: Option<Instant>,
+    names: HashSet<String>,
+}
+
+impl MediaMtx {
+    /// Lists every session that has named a stream, including those of other nodes.
+    ///
+    /// # Errors
+    /// As [`Self::sample`].
+    pub async fn clients(&self) -> Result<Vec<ClientSession>, ServerProblem> {
+        let list = async |client: &mut Client| {
+            let mut all = Vec::new();
+            for protocol in PROTOCOLS {
+                all.extend(listing::clients(client, protocol).await?.into_iter().flatten());
+            }
+            all.retain(|session: &ClientSession| !session.stream.is_empty());
+            Ok(all)
+        };
+        self.act(list).await
+    }
+
+    /// Whether the running MediaMTX authenticates clients itself and has a user with this name.
+    pub async fn has_user(&self, name: &str) -> bool {
+        let mut known = self.known_users.lock().await;
+        if known.read.is_none_or(|read| read.elapsed() >= USERS_TTL) {
+            let config = self.ask(Method::GET, "/v3/config/global/get".to_owned(), "").await.ok().flatten();
+            let names = config.as_deref().and_then(openness::internal_users).unwrap_or_default();
+            *known = KnownUsers { read: Some(Instant::now()), names };
+        }
+        known.names.contains(name)
+    }
+}
