@@ -20,7 +20,7 @@ failed() {
 
 shellcheck packaging/debian/{postinst,prerm,postrm}
 
-for test in packaging/tests/{template,provision}_test.py; do
+for test in packaging/tests/{template,provision,logs_conf}_test.py; do
     said=$(python3 "$test" 2>&1) || failed "$said"
 done
 command -v curl >/dev/null || skipped "provisioning by URL: no curl"
@@ -34,7 +34,8 @@ if command -v dpkg-deb >/dev/null; then
     package=$(packaging/deb.sh "$folder/program" "$folder" 2>/dev/null) || failed "no package is made"
     [ "$(echo "$folder"/*.deb)" = "$package" ] || failed "packages of other releases are left beside $package"
     contents=$(dpkg-deb --contents "$package")
-    for path in usr/bin/mtxfleet etc/mtxfleet/ usr/lib/sysusers.d/mtxfleet.conf usr/share/doc/mtxfleet/{config,runbook}.md \
+    for path in usr/bin/mtxfleet usr/lib/mtxfleet/migrate-logs-conf \
+        etc/mtxfleet/ usr/lib/sysusers.d/mtxfleet.conf usr/share/doc/mtxfleet/{config,runbook}.md \
         usr/lib/systemd/system/{mtxfleet,mtxfleet-doorman,mediamtx}{,@}.service \
         usr/lib/systemd/system/mtxfleet-{init,lb,balancer,drain-at-shutdown}.service; do
         grep -q " root/root .* \./$path\$" <<<"$contents" || failed "$package has no $path of root's"

@@ -53,6 +53,7 @@ done
 sed -e 's|/etc/mtxfleet-lb|/etc/mtxfleet|; s/^User=.*/User=mtxfleet/; /^# Open to the world/d; s/mtxfleet-lb/mtxfleet-balancer/' \
     packaging/systemd/mtxfleet-lb.service >"$units/mtxfleet-balancer.service"
 chmod 644 "$units/mtxfleet-balancer.service"
+install -D -m 755 packaging/migrate-logs-conf.sh "$root/usr/lib/mtxfleet/migrate-logs-conf"
 install -D -m 644 packaging/debian/sysusers.conf "$root/usr/lib/sysusers.d/mtxfleet.conf"
 install -D -m 644 packaging/debian/systemd.preset "$root/usr/lib/systemd/system-preset/50-mtxfleet.preset"
 install -m 644 CHANGELOG.md docs/guide/{runbook,configure}.md docs/ref/* "$documentation"

@@ -954,7 +954,7 @@ Resources:
                 done
                 [ -z "$token" ] || echo "$token" | install -m 640 /dev/stdin /etc/mtxfleet-lb/worker.token
             write_files:
-              - path: /etc/mtxfleet/logs.conf
+              - path: /etc/mtxfleet-logs/logs.conf
                 content: GROUP=${Logs}
               - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
@@ -1004,7 +1004,7 @@ Resources:
                 done
                 [ -z "$token" ] || echo "$token" | install -m 640 /dev/stdin /etc/mtxfleet-lb/worker.token
             write_files:
-              - path: /etc/mtxfleet/logs.conf
+              - path: /etc/mtxfleet-logs/logs.conf
                 content: GROUP=${Logs}
               - path: /etc/mtxfleet-lb/balancer.conf
                 content: |
@@ -1063,7 +1063,7 @@ Resources:
           Fn::Base64: !Sub |
             #cloud-config
             write_files:
-              - path: /etc/mtxfleet/logs.conf
+              - path: /etc/mtxfleet-logs/logs.conf
                 content: GROUP=${Logs}
             bootcmd:
               - |
@@ -1126,7 +1126,7 @@ Resources:
           Fn::Base64: !Sub |
             #cloud-config
             write_files:
-              - path: /etc/mtxfleet/logs.conf
+              - path: /etc/mtxfleet-logs/logs.conf
                 content: GROUP=${Logs}
             bootcmd:
               - |

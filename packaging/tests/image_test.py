@@ -504,6 +504,7 @@ class Package(OnMachines):
             wait_for(f"{line} to be sent", lambda: machine.tries(f"grep {line} /root/sent"))
 
         is_sent("before-the-upgrade")
+        self.assertEqual(machine.run("find /etc -name logs.conf"), "/etc/mtxfleet-logs/logs.conf\n")
         wait_for("its cursor", lambda: machine.tries("test -s /var/lib/private/mtxfleet-logs/cursor"))
         before = process(machine, "mtxfleet-logs")
         machine.put("/root/mtxfleet.deb", newer(Path(os.environ["PACKAGE"]), self.folder))
