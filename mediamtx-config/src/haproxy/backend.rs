@@ -52,7 +52,9 @@ const HLS_PLAYERS: Players = Players {
     http-request disable-l7-retry if !page !opens or { url_param(cookieCheck) -m found }
     http-response replace-header Location '(.*[?&]cookieCheck=1.*)' '\1&mtxfleet=%s&mtxfleet_at=%[date(0,us)]'
     stick-table type integer size 100k expire 20s store gpc0
-    http-request track-sc1 url_param(mtxfleet_at),crc32 if opens named
+    # A client such as ffmpeg repeats the request with credentials after a 401, so the address works once with and once without them.
+    http-request set-var(txn.signed) req.hdr_cnt(Authorization) if opens named
+    http-request track-sc1 url_param(mtxfleet_at),concat(/,txn.signed),crc32 if opens named
     http-request sc-inc-gpc0(1) if opens named
     http-request set-var(txn.at) url_param(mtxfleet_at),add(0)
     http-request set-var(txn.plain) 'url,regsub("&?(cookieCheck|mtxfleet|mtxfleet_at|mtxfleet_from)=[^&]*","",g),regsub("^[^?]*/","")'
