@@ -21,7 +21,7 @@ use mtxfleet_registry::settings::{self as registry, RegistrySection};
 use mtxfleet_resolver::settings::{self as resolver, Distribution, ResolverSection};
 use mtxfleet_wire::{Role, text_of};
 
-use crate::edge::settings::disk;
+use crate::edge::settings::{closed, disk};
 use crate::edge::webhook::{self, WebhookSettings};
 
 mod cameras;
@@ -132,10 +132,19 @@ impl Config {
         let file = path.display().to_string();
         let text = read_file(path)?;
         let fleets = fleets_on_disk(&text, path);
-        let newest = read(&text, &file, machine.clone(), fleets.first().map(String::as_str));
-        newest.or_else(|errors| {
-            let older = fleets.iter().skip(1).map(|fleets| read(&text, &file, machine.clone(), Some(fleets)));
-            older.flatten().next().ok_or(errors)
+        let Some((newest, older)) = fleets.split_first() else {
+            return read(&text, &file, machine, Fleets::unknown(&text, path));
+        };
+        read(&text, &file, machine.clone(), Fleets::Known(newest)).or_else(|errors| {
+            // An older version must not bring back removed users, or open a fleet that has been closed since.
+            let with_newest_users = older.iter().filter_map(|older| closed::with_access_of(newest, older));
+            let as_they_were =
+                older.iter().filter_map(|older| match closed::is_closed(newest) && !closed::is_closed(older) {
+                    true => closed::with_access_of(closed::NO_USERS, older),
+                    false => Some(older.clone()),
+                });
+            let mut candidates = with_newest_users.chain(as_they_were);
+            candidates.find_map(|older| read(&text, &file, machine.clone(), Fleets::Known(&older)).ok()).ok_or(errors)
         })
     }
 
@@ -144,7 +153,13 @@ impl Config {
     /// # Errors
     /// As [`Config::load`], and those of `fleets`.
     pub fn load_over(path: &Path, machine: Option<Machine>, fleets: Option<&str>) -> Result<Self, ConfigErrors> {
-        read(&read_file(path)?, &path.display().to_string(), machine, fleets)
+        let text = read_file(path)?;
+        read(
+            &text,
+            &path.display().to_string(),
+            machine,
+            fleets.map_or_else(|| Fleets::unknown(&text, path), Fleets::Known),
+        )
     }
 
     /// The orchestrator that this node stands for, when the fleet has any.
@@ -157,7 +172,7 @@ impl Config {
     /// # Errors
     /// Every error of the text.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, None)
+        read(text, file_name, None, Fleets::Unknown)
     }
 
     /// The same over these settings of the fleet.
@@ -165,7 +180,24 @@ impl Config {
     /// # Errors
     /// Every error of the two texts.
     pub fn parse_over(text: &str, file_name: &str, fleets: &str) -> Result<Self, ConfigErrors> {
-        read(text, file_name, None, Some(fleets))
+        read(text, file_name, None, Fleets::Known(fleets))
+    }
+}
+
+/// What a node knows of the fleet settings.
+#[derive(Clone, Copy)]
+enum Fleets<'a> {
+    Known(&'a str),
+    Unknown,
+    /// The node had settings that may have closed the fleet, but cannot read them.
+    Lost,
+}
+
+impl Fleets<'_> {
+    /// For a node without usable settings. `text` is the content of its configuration file at `path`.
+    fn unknown(text: &str, path: &Path) -> Self {
+        let is_lost = with_state_dir(text, path, |state_dir, folder, _| disk::may_have_been_closed(state_dir, folder));
+        if is_lost { Self::Lost } else { Self::Unknown }
     }
 }
 
@@ -176,6 +208,11 @@ fn read_file(path: &Path) -> Result<String, ConfigErrors> {
 
 /// The settings that the fleet had when the agent of this file heard of them last, and those before.
 fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
+    with_state_dir(text, path, disk::texts)
+}
+
+/// Calls `inspect` with the state directory, the directory of the file and the cluster, if the file names them correctly.
+fn with_state_dir<T: Default>(text: &str, path: &Path, inspect: impl FnOnce(&Path, &Path, &Cluster) -> T) -> T {
     let (document, _) = toml::de::DeTable::parse_recoverable(text);
     let folder = path.parent().unwrap_or(Path::new(""));
     let reader = Reader::new(text, folder.to_owned());
@@ -183,7 +220,7 @@ fn fleets_on_disk(text: &str, path: &Path) -> Vec<String> {
     let node = root.table("node");
     let state_dir = cluster::state_dir(&node);
     let cluster = cluster::cluster(&root.table("cluster")).filter(|_| node.is_good());
-    cluster.map(|cluster| disk::texts(&state_dir, folder, &cluster)).unwrap_or_default()
+    cluster.map(|cluster| inspect(&state_dir, folder, &cluster)).unwrap_or_default()
 }
 
 /// `[http]` of a file that may be refused for something else; `None`: that section cannot be read either.
@@ -198,9 +235,9 @@ pub(crate) fn http_of(path: &Path) -> Option<HttpSection> {
     http::http(&root.table("http"), None)
 }
 
-fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Option<&str>) -> Result<Config, ConfigErrors> {
+fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Fleets<'_>) -> Result<Config, ConfigErrors> {
     let folder = Path::new(file_name).parent().map(PathBuf::from).unwrap_or_default();
-    let behind = overlay::behind(text, fleets.unwrap_or_default());
+    let behind = overlay::behind(text, if let Fleets::Known(fleets) = fleets { fleets } else { "" });
     let (mut document, syntax) = toml::de::DeTable::parse_recoverable(text);
     let (theirs, wrong) = toml::de::DeTable::parse_recoverable(&behind);
     let reader = Reader::new(text, folder).over(&behind);
@@ -210,7 +247,7 @@ fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Option<&s
     let cameras = theirs.get_ref().get("camera").map(|cameras| section::plain(cameras.get_ref()));
     let own = overlay::lay(document.get_mut(), theirs.into_inner(), &reader);
     let machine = cloud::is_aws(document.get_ref()).then(|| machine.unwrap_or_else(Machine::not_asked));
-    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleets.is_some(), cameras.as_deref());
+    let config = sections(&reader.root(document.get_ref()), machine.as_ref(), fleets, cameras.as_deref());
     let config = config.map(|config| Config { values: reader.values(), own, ..config });
     let mut errors = reader.finish();
     if !syntax.is_empty() || !wrong.is_empty() {
@@ -226,12 +263,12 @@ fn read(text: &str, file_name: &str, machine: Option<Machine>, fleets: Option<&s
 fn sections(
     root: &Section<'_>,
     machine: Option<&Machine>,
-    knows_fleets: bool,
+    fleets: Fleets<'_>,
     fleets_cameras: Option<&str>,
 ) -> Option<Config> {
     root.note("camera", fleets_cameras.unwrap_or_default());
     let node = cluster::node(&root.table("node"), machine);
-    let cluster = cluster::cluster(&root.table("cluster"));
+    let mut cluster = cluster::cluster(&root.table("cluster"));
     let access = access::access(&root.table("access"), cluster.as_ref().is_some_and(|cluster| cluster.strict));
     let mediamtx_table = root.table("mediamtx");
     let mut mediamtx = mediamtx::mediamtx(&mediamtx_table);
@@ -265,6 +302,10 @@ fn sections(
     let webhooks = root.tables("webhook").iter().filter_map(webhook::webhook).collect();
     let log = log::log(&root.table("log"));
 
+    if let (Some(cluster), None, Fleets::Lost) = (&mut cluster, &access, fleets) {
+        cluster.starts_closed = true;
+    }
+    let knows_fleets = matches!(fleets, Fleets::Known(_));
     let is_closed = access.is_none() && !knows_fleets && cluster.as_ref().is_some_and(|cluster| cluster.starts_closed);
     if is_closed {
         // No key changes where the fleet turns out to have no `[access]`, and a reload has to take that all the same.
@@ -306,7 +347,7 @@ fn sections(
 /// Every key of `agent.toml`.
 #[cfg(test)]
 pub(crate) fn reference() -> mtxfleet_config_reader::reference::Reference {
-    section::reference(|root| _ = sections(root, None, false, None))
+    section::reference(|root| _ = sections(root, None, Fleets::Unknown, None))
 }
 
 #[cfg(test)]

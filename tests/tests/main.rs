@@ -42,6 +42,7 @@ mod soak {
     pub mod renewal;
     pub mod replacement;
     pub mod resume;
+    pub mod revocation;
     pub mod source;
     pub mod status_page;
     pub mod two_clusters;

@@ -41,6 +41,14 @@ impl Adopt {
         let keys = taken.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>().join(", ");
         let put = |_: &SettingsView, document: &mut DocumentMut| {
             let mut differing = Vec::new();
+            let is_open = document.get("access").and_then(|access| access.get("open")?.as_bool()) == Some(true);
+            // This node would lose its own [access] and become open.
+            if is_open
+                && !taken.iter().any(|(key, _)| key == "access.open")
+                && taken.iter().any(|(key, _)| key.starts_with("access."))
+            {
+                differing.push("access.open".to_owned());
+            }
             for (key, item) in &taken {
                 let there = place(document, key)?;
                 match there.is_none() {

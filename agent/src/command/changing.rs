@@ -141,10 +141,16 @@ pub(super) mod tests {
 
     /// The only agent of a fleet with these settings, whose MediaMTX is away; and the settings as they are changed.
     pub async fn agent(text: &str) -> (AgentAccess, Arc<Mutex<String>>) {
+        agent_reporting(text, false).await
+    }
+
+    /// Like [`agent`]. `waits` says whether the node reports that it is waiting for the fleet settings.
+    pub async fn agent_reporting(text: &str, waits: bool) -> (AgentAccess, Arc<Mutex<String>>) {
         let text = Arc::new(Mutex::new(text.to_owned()));
         let (read, written, version) = (Arc::clone(&text), Arc::clone(&text), SettingsId::new("2-a").expect("valid"));
         let mut fleet = example::full_snapshot().fleet;
-        fleet.members[0].settings = Some(SettingsReport { version: Some(version.clone()), ..Default::default() });
+        fleet.members[0].settings =
+            Some(SettingsReport { version: Some(version.clone()), waits, ..Default::default() });
         let show = async move || {
             Json(SettingsView { version: None, text: read.lock().expect("whole").clone(), own: Vec::new() })
         };

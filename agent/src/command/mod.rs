@@ -29,6 +29,7 @@ pub mod relay;
 pub mod reload;
 mod reloading;
 pub mod render;
+mod revoked;
 pub mod settings;
 pub mod status;
 pub mod streams;

@@ -1,27 +1,32 @@
 //! `mtxfleet settings`: what is the same for all nodes, changed at any of them.
 
+mod file;
+mod secrets;
+
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
 use mtxfleet_wire::{SettingsId, SettingsOrder, SettingsVersion, SettingsView};
-use toml_edit::visit_mut::VisitMut;
-use toml_edit::{DocumentMut, Item, KeyMut};
+use tokio::time::Instant;
 
+use self::file::SettingsFile;
 use super::api::{AgentAccess, Api, Listing};
 use super::changing::{heard, me};
 use super::exit::{self, Exit};
 use super::input;
 use super::output::{say, say_json};
+use super::revoked::Ended;
 use super::table::Table;
+use crate::edge::settings::closed;
 
 /// One byte more than agents take: a longer file is refused, not cut.
 const LARGEST: u64 = (1 << 20) + 1;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Settings {
-    /// Print the settings, or a version of before; passwords are left out.
+    /// Print the settings or an earlier version, with secrets hidden. `settings edit --from` accepts the output.
     Show {
         /// Its number in the history [default: the newest].
         version: Option<String>,
@@ -36,6 +41,9 @@ pub enum Settings {
         /// Take the whole text from this file instead; `-` is standard input.
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
+        /// Apply the file even if the settings have changed since `settings show` printed it.
+        #[arg(long, requires = "from")]
+        force: bool,
         /// For the history.
         #[arg(long, default_value = "")]
         why: String,
@@ -61,10 +69,9 @@ impl Settings {
     pub async fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Show { version, secrets, access } => {
-                let SettingsView { text, .. } = Api::new(&access)?.settings(version.as_deref()).await?;
-                say(if secrets { text } else { without_secrets(&text) })
+                say(file::render(&Api::new(&access)?.settings(version.as_deref()).await?, secrets))
             }
-            Self::Edit { from, why, access } => edit(&Api::new(&access)?, from, why).await,
+            Self::Edit { from, force, why, access } => edit(&Api::new(&access)?, from, force, why).await,
             Self::History(Listing { json, access }) => history(&Api::new(&access)?, json).await,
             Self::Restore { version, access } => restore(&Api::new(&access)?, &version).await,
             Self::Settle(access) => settle(&Api::new(&access)?).await,
@@ -73,35 +80,23 @@ impl Settings {
     }
 }
 
-/// Keys of the fleet's settings that let somebody in.
-const SECRETS: [&str; 4] = ["password", "token", "worker_token", "secret"];
-
-/// Lines as they are, but for what stands behind such a key.
-fn without_secrets(text: &str) -> String {
-    let Ok(mut document) = text.parse::<DocumentMut>() else { return String::new() };
-    Hiding.visit_document_mut(&mut document);
-    document.to_string()
-}
-
-struct Hiding;
-
-impl VisitMut for Hiding {
-    fn visit_table_like_kv_mut(&mut self, key: KeyMut<'_>, item: &mut Item) {
-        if SECRETS.contains(&key.get()) && !item.is_table_like() {
-            *item = toml_edit::value("(hidden)");
-        }
-        self.visit_item_mut(item);
-    }
-}
-
-async fn edit(api: &Api, file: Option<PathBuf>, why: String) -> anyhow::Result<()> {
-    let SettingsView { version, text, own } = api.settings(None).await?;
+async fn edit(api: &Api, file: Option<PathBuf>, force: bool, why: String) -> anyhow::Result<()> {
+    // The input is read first, because it may come from a slow pipe.
+    let given = file.map(|file| input::text(&file, LARGEST)).transpose()?;
+    let current = api.settings(None).await?;
+    let SettingsView { version, text, own } = current.clone();
     let from = version.map(|version| version.version);
     if !own.is_empty() {
         eprintln!("note: this node has these in its own agent.toml, where they hold: {}", own.join(", "));
     }
-    if let Some(file) = &file {
-        return order(api, order_of(from, input::text(file, LARGEST)?, why, Vec::new())).await;
+    if let Some(file) = given.as_deref().map(SettingsFile::parse) {
+        let base = match file.stale_base(&current) {
+            Some(base) => api.settings(Some(base)).await.ok().map(|base| base.text),
+            None => None,
+        };
+        let new = file.resolve(&current, base.as_deref(), force)?;
+        note_kept_access(&text, &new);
+        return order(api, order_of(from, new, why, Vec::new())).await;
     }
     ensure!(std::io::stdin().is_terminal(), "there is no terminal for an editor; give the text with --from FILE");
     let file = Edited::new(&text)?;
@@ -110,15 +105,26 @@ async fn edit(api: &Api, file: Option<PathBuf>, why: String) -> anyhow::Result<(
         if new == text {
             return say("Nothing has changed.\n");
         }
+        note_kept_access(&text, &new);
+        let began = Instant::now();
         let order = order_of(from.clone(), new, why.clone(), Vec::new());
         let error = match api.order_settings(&order).await {
-            Ok(Some(made)) => return told(api, &made.version).await,
+            Ok(Some(made)) => return told(api, &made.version, began).await,
             Ok(None) => return Err(Exit::Refused.with(format!("{MEANWHILE}; your text is in {}", file.keep()))),
             Err(error) => error,
         };
         if exit::of(&error) != Some(Exit::Refused) || !again(&error)? {
             return Err(error.context(format!("your text is in {}", file.keep())));
         }
+    }
+}
+
+/// The agent keeps the section. This only tells the operator.
+fn note_kept_access(current: &str, new: &str) {
+    if closed::keep_closed(current, new.to_owned()) != new {
+        eprintln!(
+            "note: the new settings have no [access] section, so the current one is kept; to open the fleet, set access.open = true"
+        );
     }
 }
 
@@ -135,15 +141,20 @@ fn order_of(from: Option<SettingsId>, text: String, why: String, settles: Vec<Se
 }
 
 async fn order(api: &Api, order: SettingsOrder) -> anyhow::Result<()> {
+    let began = Instant::now();
     match api.order_settings(&order).await? {
-        Some(made) => told(api, &made.version).await,
+        Some(made) => told(api, &made.version, began).await,
         None => Err(Exit::Refused.with(MEANWHILE)),
     }
 }
 
-async fn told(api: &Api, version: &SettingsId) -> anyhow::Result<()> {
+async fn told(api: &Api, version: &SettingsId, began: Instant) -> anyhow::Result<()> {
     match heard(api, version).await? {
-        Some(who) => say(format!("Version {version}. {who}\n")),
+        Some(who) => {
+            say(format!("Version {version}. {who}\n"))?;
+            let ended = Ended::wait(api, began, None).await;
+            if ended.count > 0 { say(format!("{ended}\n")) } else { Ok(()) }
+        }
         None => Err(Exit::Refused.with(format!(
             "another change was made at the same moment and holds; `mtxfleet settings restore {version}` has yours hold"
         ))),
@@ -165,7 +176,9 @@ async fn history(api: &Api, json: bool) -> anyhow::Result<()> {
 
 async fn restore(api: &Api, name: &str) -> anyhow::Result<()> {
     let old = api.settings(Some(name)).await?;
-    let now = api.settings(None).await?.version.map(|version| version.version);
+    let current = api.settings(None).await?;
+    note_kept_access(&current.text, &old.text);
+    let now = current.version.map(|version| version.version);
     let Some(SettingsVersion { version, lost, .. }) = old.version else { bail!("there is no version {name}") };
     let why = format!("as in version {version}");
     order(api, order_of(now, old.text, why, if lost { vec![version] } else { Vec::new() })).await
@@ -206,19 +219,5 @@ impl Edited {
     fn keep(self) -> String {
         let path = self.0.display().to_string();
         self.0.keep().map_or(path, |kept| kept.display().to_string())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_shown_has_no_passwords_and_keeps_its_remarks() {
-        let text = "# ours\n[http]\ntoken = [\"s3cret-s3cret-s3cret\"]\n[access]\nuser = [{ name = \"a\", password = \"s3cret\" }]\n\
-                    [[camera]]\nname = \"gate\" # north\nuser = \"u\"\npassword = \"s3cret\"\n[[webhook]]\nurl = \"https://h/\"\nsecret = \"s3cret\"\n";
-        let shown = without_secrets(text);
-        assert!(!shown.contains("s3cret") && shown.matches("(hidden)").count() == 4, "{shown}");
-        assert!(shown.starts_with("# ours\n") && shown.contains("name = \"gate\" # north"), "{shown}");
     }
 }

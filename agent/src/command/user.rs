@@ -3,12 +3,14 @@
 use anyhow::{Context as _, ensure};
 use mtxfleet_sys::rfc3339;
 use mtxfleet_wire::{FleetView, MemberView, Role, SettingsView, UnixMillis};
+use tokio::time::Instant;
 use toml_edit::{Array, DocumentMut, Table, value};
 use url::Url;
 
 use super::api::{AgentAccess, Api, living};
 use super::changing::{change, document, has, is_named, tables, text};
 use super::output::say;
+use super::revoked::Ended;
 use super::{input, table};
 use crate::config::{password, units};
 use crate::edge::clock::Clock;
@@ -40,16 +42,16 @@ pub enum User {
     },
     /// Show who may do what.
     List(AgentAccess),
-    /// Remove a user. Who is connected stays until that connection ends.
+    /// Remove a user, and disconnect its cameras and viewers.
     Remove {
         name: String,
         #[command(flatten)]
         access: AgentAccess,
     },
-    /// Give a user a new password.
+    /// Give a user a new password, and disconnect the sessions that use the old one.
     Password {
         name: String,
-        /// The old one is good for so long yet, such as 2h or 7d.
+        /// Keep the old password and its sessions for this long, such as 2h or 7d.
         #[arg(long, value_name = "TIME", default_value = "0s")]
         keep: String,
         #[command(flatten)]
@@ -78,8 +80,13 @@ async fn add(access: &AgentAccess, name: &str, rights: [Vec<String>; 3]) -> anyh
     let api = Api::new(access)?;
     let secret = new_password()?;
     let hash = password::hash(&secret)?;
+    // A node that is still waiting for the fleet settings has none to show, but admits no client.
+    let fleet = api.fleet().await?;
+    let report =
+        fleet.members.iter().find(|member| member.node == fleet.seen_by).and_then(|member| member.settings.as_ref());
+    let is_waiting = report.is_none_or(|report| report.waits);
     let add = |now: &SettingsView, document: &mut DocumentMut| {
-        let was_open = is_open(now, document)?;
+        let was_open = is_open(now, document)? && !(is_waiting && now.version.is_none());
         let users = tables(document, "access.user")?;
         ensure!(!has(users, name), "{name} is there already; `mtxfleet user password {name}` gives it a new password");
         users.push(entry(name, &hash, &rights));
@@ -118,7 +125,7 @@ async fn list(access: &AgentAccess) -> anyhow::Result<()> {
 async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
     let api = Api::new(access)?;
     let remove = |now: &SettingsView, document: &mut DocumentMut| {
-        is_open(now, document)?;
+        let is_open = is_open(now, document)?;
         let users = tables(document, "access.user")?;
         ensure!(has(users, name), "there is no user {name}; `mtxfleet user list` has all");
         users.retain(|user| !is_named(user, name));
@@ -126,10 +133,14 @@ async fn remove(access: &AgentAccess, name: &str) -> anyhow::Result<()> {
         if document["access"].get("open").is_none() {
             document["access"]["open"] = value(false);
         }
-        Ok(())
+        Ok(is_open)
     };
-    let ((), who) = change(&api, &format!("user {name} removed"), remove).await?;
-    say(format!("{name} gets in no more. {who} A connection that it has stays until it ends.\n"))
+    let began = Instant::now();
+    let (is_open, who) = change(&api, &format!("user {name} removed"), remove).await?;
+    let ended = Ended::wait(&api, began, Some(name)).await;
+    let warning =
+        if is_open { "The fleet is open, so every client still has access. Run `mtxfleet close`.\n" } else { "" };
+    say(format!("Removed user {name}. {who} {ended}\n{warning}"))
 }
 
 async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<()> {
@@ -159,14 +170,17 @@ async fn renew(access: &AgentAccess, name: &str, keep: &str) -> anyhow::Result<(
         users.extend(new);
         Ok(rights(&newest))
     };
+    let began = Instant::now();
     let ([publishes, watches, _], who) = change(&api, &format!("a new password for {name}"), renew).await?;
     let fleet = api.fleet().await?;
     let mut text = format!("{name} has a new password, shown this once:\n");
     text += &to_type_in(&fleet, name, &secret, &publishes, &watches);
     if !keep.is_zero() {
-        text += &format!("The old one is good until {until}.\n");
+        return say(format!("{text}The old password is valid until {until}. Its sessions end then.\n{who}\n"));
     }
-    say(format!("{text}{who}\n"))
+    // The password is printed first, so that it is not lost if the wait is interrupted.
+    say(format!("{text}{who}\n"))?;
+    say(format!("{}\n", Ended::wait(&api, began, Some(name)).await))
 }
 
 /// `mtxfleet hash-password`: reads one line, and prints what `[[access.user]]` holds in the place of that password.
@@ -248,7 +262,16 @@ fn url(fleet: &FleetView, role: Role, name: &str, secret: &str, streams: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::changing::tests::agent;
+    use crate::command::changing::tests::{agent, agent_reporting};
+
+    #[tokio::test]
+    async fn first_user_leaves_an_open_fleet_open_and_a_waiting_fleet_closed() {
+        for waits in [false, true] {
+            let (access, settings) = agent_reporting("", waits).await;
+            add(&access, "gate", [vec!["gate".to_owned()], Vec::new(), Vec::new()]).await.expect("added");
+            assert_eq!(crate::edge::settings::closed::is_closed(&settings.lock().expect("not poisoned")), waits);
+        }
+    }
 
     const SOON: &str = "2001-01-01T00:00:00Z";
     const LATE: &str = "2999-01-01T00:00:00Z";

@@ -320,7 +320,7 @@ fn on_aws_a_file_names_neither_address_nor_zone_nor_instance() {
         group: None,
         image: None,
     };
-    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), None).unwrap();
+    let on = |text: &str| read(text, "agent.toml", Some(machine.clone()), Fleets::Unknown).unwrap();
     let config = on(&text);
     assert_eq!((config.node.id.as_str(), config.node.zone.as_str()), ("i-0abc", "eu-central-1a"));
     assert_eq!((config.node.instance.as_ref(), config.node.advertise.as_str()), (Some(&machine.instance), "10.1.2.3"));

@@ -53,7 +53,8 @@ impl Revoker {
             }
             if ledger != saved {
                 // A disk that hangs must not delay the next check for long.
-                if let Ok(Err(error)) = tokio::time::timeout(POLL_INTERVAL, self.file.save(Some(ledger.clone()))).await {
+                if let Ok(Err(error)) = tokio::time::timeout(POLL_INTERVAL, self.file.save(Some(ledger.clone()))).await
+                {
                     tracing::warn!(%error, "cannot save the revoked permissions in node.state_dir");
                 }
                 saved = ledger;
@@ -105,7 +106,11 @@ fn is_revoked(ledger: &Ledger, client: &ClientSession, now: UnixMillis) -> bool 
     let delay = if may_be_balancer { BALANCER_HEAD_START } else { Duration::ZERO };
     let is_revoked = |publishes| {
         let (user, stream) = (&client.user, &client.stream);
-        ledger.is_revoked(&Session { user, address: client.ip(), publishes, stream, started: client.created }, now, delay)
+        ledger.is_revoked(
+            &Session { user, address: client.ip(), publishes, stream, started: client.created },
+            now,
+            delay,
+        )
     };
     match client.state {
         SessionState::Publish => is_revoked(true),

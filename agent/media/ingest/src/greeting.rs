@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use mtxfleet_fanout::message::{Headers as _, interleaved};
-use mtxfleet_rtsp::{Counted, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
 use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::{Counted, Slot, Socket, Splice, path, request_bytes, unavailable, user_of};
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout};
@@ -30,7 +30,12 @@ struct Accepted {
     cannot_be_held: Option<&'static str>,
 }
 
-pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, address: SocketAddr, slot: &Slot) -> io::Result<()> {
+pub(crate) async fn serve(
+    publishing: &Arc<Publishing>,
+    mut client: Socket,
+    address: SocketAddr,
+    slot: &Slot,
+) -> io::Result<()> {
     let splice = async |client: Socket, node: Connection, read: &[&[u8]]| {
         let splice = Splice { client, node: node.socket, for_node: read.concat()[..].into(), for_client: node.read };
         splice.run_in(slot, &publishing.settings.successor).await
@@ -98,7 +103,14 @@ pub(crate) async fn serve(publishing: &Arc<Publishing>, mut client: Socket, addr
                     tracing::info!(client = %address, path, why, "a camera cannot be held: it is cut off when its node goes");
                     return splice(client, node, &[&read]).await;
                 };
-                let handshake = Handshake { client: address, user, authenticated, announce, setups: accepted.setups, record: request };
+                let handshake = Handshake {
+                    client: address,
+                    user,
+                    authenticated,
+                    announce,
+                    setups: accepted.setups,
+                    record: request,
+                };
                 Held::new(publishing, client, read, handshake, node).run().await;
                 return Ok(());
             }

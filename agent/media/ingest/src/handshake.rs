@@ -54,8 +54,10 @@ impl Handshake {
         let away = |error: io::Error| OpenError::Unreachable(error.to_string());
         let mut connection = publishing.connect(node, self.client).await.map_err(away)?;
         let with_ticket = publishing.settings.tickets.apply(node, &self.announce).await;
-        let requests =
-            [with_ticket.as_ref().unwrap_or(&self.announce)].into_iter().chain(self.setups.iter().map(|(setup, _)| setup)).chain([&self.record]);
+        let requests = [with_ticket.as_ref().unwrap_or(&self.announce)]
+            .into_iter()
+            .chain(self.setups.iter().map(|(setup, _)| setup))
+            .chain([&self.record]);
         for (number, request) in requests.enumerate() {
             let mut request = request.clone();
             request.insert_header(headers::CSEQ, (number + 1).to_string());

@@ -10,8 +10,11 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use mtxfleet_fanout::message::parse;
 use mtxfleet_fanout::{Joined, Shared, Viewer};
-use mtxfleet_rtsp::{Call, Counted, Errand, Logins, SessionInfo, Sessions, Slot, Socket, Splice, Successor, basic, path, request_bytes, unavailable, user_of};
 use mtxfleet_rtsp::node::Node;
+use mtxfleet_rtsp::{
+    Call, Counted, Errand, Logins, SessionInfo, Sessions, Slot, Socket, Splice, Successor, basic, path, request_bytes,
+    unavailable, user_of,
+};
 use mtxfleet_wire::StreamName;
 use rtsp_types::{Message, Method, Request, Response, StatusCode, headers};
 use serde::{Deserialize, Serialize};
@@ -158,7 +161,9 @@ impl Gate {
             let is_describe = request.method() == Method::Describe;
             let with_ticket = if is_describe { self.nodes.tickets.apply(&node.node, &request).await } else { None };
             let sent = Instant::now();
-            node.link.write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&client.read[..length])).await?;
+            node.link
+                .write_all(with_ticket.as_ref().map(request_bytes).as_deref().unwrap_or(&client.read[..length]))
+                .await?;
             let (status, tracks, answer) = timeout(ANSWERS_WITHIN, next_answer(&mut node)).await??;
             status.into_iter().for_each(|status| self.logins.answered(client.ends.1, &request, status));
             if is_describe && status == Some(StatusCode::Ok) {
@@ -331,7 +336,9 @@ mod tests {
         };
         let (gate, (client, socket)) = (Arc::new(gate), tokio::io::duplex(4096));
         let (serving, socket) = (Arc::clone(&gate), Socket::Right(Box::new(socket)));
-        tokio::spawn(async move { serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at), slot: Slot::default() }).await });
+        tokio::spawn(async move {
+            serving.serve(Client { socket, read: BytesMut::new(), ends: (at, at), slot: Slot::default() }).await
+        });
         (gate, client)
     }
 

@@ -47,7 +47,15 @@ pub(super) struct Nodes {
 impl Nodes {
     pub(super) fn new(name: &str, send_proxy: bool) -> Self {
         let (known, cluster) = (watch::Sender::default(), watch::Sender::default());
-        Self { name: name.to_owned(), known, cluster, failed: Mutex::default(), load: Load::default(), send_proxy, tickets: Arc::default() }
+        Self {
+            name: name.to_owned(),
+            known,
+            cluster,
+            failed: Mutex::default(),
+            load: Load::default(),
+            send_proxy,
+            tickets: Arc::default(),
+        }
     }
 
     pub(super) fn with_tickets(self, tickets: Tickets) -> Self {
@@ -173,7 +181,11 @@ impl Nodes {
     }
 
     /// Returns the credentials to send to the node at `address` for a client that presented `login`.
-    pub(super) async fn credentials_at(&self, address: Option<SocketAddr>, login: (String, String)) -> (String, String) {
+    pub(super) async fn credentials_at(
+        &self,
+        address: Option<SocketAddr>,
+        login: (String, String),
+    ) -> (String, String) {
         let node = self.known.borrow().iter().find(|node| Some(node.rtsp) == address).cloned();
         match node {
             Some(node) => self.tickets.credentials(&node, login).await,

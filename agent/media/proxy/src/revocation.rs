@@ -32,8 +32,8 @@ pub(super) struct RevocationPoller {
 }
 
 impl RevocationPoller {
-    pub(super) fn new(balancer: &str, sessions: Sessions) -> Self {
-        Self { balancer: balancer.to_owned(), sessions, agents: AgentClient::default(), revisions: HashMap::new() }
+    pub(super) fn new(balancer: &str, sessions: Sessions, agents: AgentClient) -> Self {
+        Self { balancer: balancer.to_owned(), sessions, agents, revisions: HashMap::new() }
     }
 
     /// Runs for as long as the process.
@@ -75,7 +75,11 @@ impl RevocationPoller {
             let (sessions, tokens): (Vec<_>, Vec<_>) = remaining.drain(..count).unzip();
             for index in self.check(node, sessions.clone()).await?.revoked {
                 if let Some((session, token)) = sessions.get(index).zip(tokens.get(index)) {
-                    tracing::info!(user = session.user, stream = session.stream, "disconnecting a client whose access was revoked");
+                    tracing::info!(
+                        user = session.user,
+                        stream = session.stream,
+                        "disconnecting a client whose access was revoked"
+                    );
                     token.cancel();
                 }
             }
@@ -86,6 +90,6 @@ impl RevocationPoller {
 
     async fn check(&self, node: &Node, sessions: Vec<BalancerSession>) -> io::Result<SessionCheckResult> {
         let body = SessionCheck { balancer: self.balancer.clone(), sessions };
-        self.agents.post(node, "/v1/revocations/check", None, &body, REQUEST_TIMEOUT).await
+        self.agents.post(node, "/v1/revocations/check", &body, REQUEST_TIMEOUT).await
     }
 }

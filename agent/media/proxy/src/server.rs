@@ -11,7 +11,10 @@ use bytes::BytesMut;
 use mtxfleet_ai_client::{MetricsListener, StreamConfig};
 use mtxfleet_fanout::{Shared, SharedConfig, worker};
 use mtxfleet_ingest::{PublishSettings, Publishing, Status};
-use mtxfleet_rtsp::{Admission, Call, ClientKind, Errand, Logins, Sessions, Slot, Socket, Splice, Successor, Tickets, unavailable};
+use mtxfleet_rtsp::{
+    Admission, AgentClient, Call, ClientKind, Errand, Logins, Sessions, Slot, Socket, Splice, Successor, Tickets,
+    unavailable,
+};
 use mtxfleet_wire::StreamName;
 use socket2::{Domain, Protocol, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -72,7 +75,9 @@ struct Server {
 pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     // Tried first: once the process before has given its sockets away, it takes nobody any more.
     settings.binds.iter().try_for_each(|bind| bound(bind.address).map(drop))?;
-    let nodes = Arc::new(Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())));
+    let nodes = Arc::new(
+        Nodes::new(&settings.name, settings.send_proxy).with_tickets(Tickets::new(settings.worker_token_file.clone())),
+    );
     let agents = Agents::new(&settings.agents, settings.token.clone()).map_err(io::Error::other)?;
     let (following, known) = (Arc::clone(&nodes), Fleet::saved(dir, settings.agents.len()));
     tokio::spawn(async move { following.follow(agents, known).await });
@@ -85,7 +90,9 @@ pub async fn run(settings: RtspSettings, dir: &Path) -> io::Result<()> {
     let successor = Successor::at(succession::path(dir));
     let (succeeded, connections) = (successor.has_come.clone(), TaskTracker::new());
     let server = Arc::new(Server::new(&settings, nodes, &agents_url, successor)?);
-    tokio::spawn(RevocationPoller::new(&settings.name, server.gate.sessions.clone()).run(server.gate.nodes.watch()));
+    let agent_client = AgentClient::new(settings.worker_token_file.clone());
+    let revocations = RevocationPoller::new(&settings.name, server.gate.sessions.clone(), agent_client);
+    tokio::spawn(revocations.run(server.gate.nodes.watch()));
     let sockets = listen(&settings.binds, succession::succeed(dir).await?)?;
     let calls = Calls::listen(dir)?;
     for (bind, socket) in settings.binds.iter().zip(&sockets) {

@@ -135,7 +135,8 @@ impl Slot {
         let Some(entry) = slots.taken.get_mut(&id).filter(|entry| entry.cookie.is_none()) else { return };
         entry.cookie = Some(cookie.to_owned());
         slots.tunnels.insert((cookie.to_owned(), id));
-        let is_authenticated = |id| slots.taken.get(&id).is_some_and(|entry| entry.signals.authenticated.is_cancelled());
+        let is_authenticated =
+            |id| slots.taken.get(&id).is_some_and(|entry| entry.signals.authenticated.is_cancelled());
         if slots.tunnel(cookie).any(is_authenticated) {
             slots.authenticate(id);
         }
@@ -198,7 +199,8 @@ mod tests {
         assert_eq!([&playing, &older, &newer].map(is_evicted), [false, true, false]);
         // Dropping an evicted slot must not free a second one.
         drop(older);
-        [&newer, &camera].map(Slot::authenticated);
+        newer.authenticated();
+        camera.authenticated();
         assert!(admission.admit(Camera).is_none());
         drop(playing);
         assert!(admission.admit(Viewer).is_some());

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use mtxfleet_tls::{Trusted, trusting};
+use mtxfleet_wire::text_of;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -16,38 +18,51 @@ const MAX_CLIENTS: usize = 8;
 
 /// Keeps one HTTP client, with its open connections, for each pinned certificate.
 #[derive(Debug, Default)]
-pub struct AgentClient(Mutex<HashMap<String, reqwest::Client>>);
+pub struct AgentClient {
+    worker_token_file: Option<PathBuf>,
+    clients: Mutex<HashMap<String, reqwest::Client>>,
+}
 
 impl AgentClient {
-    /// Posts `body` as JSON and parses the response.
+    pub fn new(worker_token_file: Option<PathBuf>) -> Self {
+        Self { worker_token_file, clients: Mutex::default() }
+    }
+
+    pub const fn has_token(&self) -> bool {
+        self.worker_token_file.is_some()
+    }
+
+    /// Posts `body` as JSON with the worker token, and parses the response.
     ///
     /// # Errors
-    /// Fails if the agent's address is unknown, it does not respond within `timeout`, or it returns an error status.
+    /// Fails without a token or the agent's address, and if the agent does not respond within `timeout` or returns an error status.
     pub async fn post<T: DeserializeOwned>(
         &self,
         node: &Node,
         path: &str,
-        token: Option<&str>,
         body: &impl Serialize,
         timeout: Duration,
     ) -> io::Result<T> {
-        let (address, encryption) = node.agent.as_ref().ok_or_else(|| io::Error::other("the agent's address is unknown"))?;
+        let (address, encryption) =
+            node.agent.as_ref().ok_or_else(|| io::Error::other("the agent's address is unknown"))?;
         let (scheme, fingerprint) = match encryption {
             Encryption::Vouched(pinned) => ("https", pinned.fingerprint.as_str()),
             Encryption::Plain | Encryption::AnyCertificate => ("http", ""),
         };
+        let file =
+            self.worker_token_file.as_ref().ok_or_else(|| io::Error::other("the balancer has no worker token"))?;
+        // The file is read each time, because the token can be replaced.
+        let tokens = std::fs::read(file).and_then(text_of)?;
+        let token = tokens.split_whitespace().next().unwrap_or_default();
         let send = async {
-            let mut request = self.client(fingerprint)?.post(format!("{scheme}://{address}{path}")).json(body);
-            if let Some(token) = token {
-                request = request.bearer_auth(token);
-            }
-            request.timeout(timeout).send().await?.error_for_status()?.json().await
+            let request = self.client(fingerprint)?.post(format!("{scheme}://{address}{path}")).json(body);
+            request.bearer_auth(token).timeout(timeout).send().await?.error_for_status()?.json().await
         };
         send.await.map_err(io::Error::other)
     }
 
     fn client(&self, fingerprint: &str) -> reqwest::Result<reqwest::Client> {
-        let mut clients = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(client) = clients.get(fingerprint) {
             return Ok(client.clone());
         }

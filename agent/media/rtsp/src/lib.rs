@@ -26,12 +26,12 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 pub use admission::{Admission, ClientKind, HANDSHAKE_TIMEOUT, Slot};
 pub use agent_client::AgentClient;
-pub use sessions::{Registration, SessionInfo, Sessions};
-pub use tickets::Tickets;
 pub use load::{Counted, Load};
 pub use logins::{Logins, basic, user_of};
+pub use sessions::{Registration, SessionInfo, Sessions};
 pub use splice::Splice;
 pub use successor::{Call, Errand, Successor};
+pub use tickets::Tickets;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_util::either::Either;

@@ -51,5 +51,9 @@ pub fn basic(authorization: &str) -> Option<(String, String)> {
 
 /// Returns the user name in a request's Basic credentials, or an empty string.
 pub fn user_of(request: &Request<Vec<u8>>) -> String {
-    request.header(&headers::AUTHORIZATION).and_then(|value| basic(value.as_str())).map(|(user, _)| user).unwrap_or_default()
+    request
+        .header(&headers::AUTHORIZATION)
+        .and_then(|value| basic(value.as_str()))
+        .map(|(user, _)| user)
+        .unwrap_or_default()
 }

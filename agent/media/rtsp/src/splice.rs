@@ -207,7 +207,11 @@ mod tests {
             server.write_all(format!("RTSP/1.0 {response}\r\n\r\n").as_bytes()).await.unwrap();
             let (slot, successor) = (Slot::default(), Successor::default());
             let serving = slot.supervise(splice.run_in(&slot, &successor));
-            assert_eq!(tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving).await.is_err(), survives, "{response}");
+            assert_eq!(
+                tokio::time::timeout(2 * crate::HANDSHAKE_TIMEOUT, serving).await.is_err(),
+                survives,
+                "{response}"
+            );
         }
     }
 }

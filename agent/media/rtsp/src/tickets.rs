@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use mtxfleet_wire::{BasicCredentials, NodeId, TicketView, text_of};
+use mtxfleet_wire::{BasicCredentials, NodeId, TicketView};
 use rtsp_types::{Request, headers};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout};
@@ -33,7 +33,6 @@ type Lookup = Arc<OnceCell<Option<BasicCredentials>>>;
 
 #[derive(Debug)]
 pub struct Tickets {
-    worker_token_file: Option<PathBuf>,
     agents: AgentClient,
     requests: Semaphore,
     recent: Mutex<HashMap<(NodeId, BasicCredentials), (Instant, Lookup)>>,
@@ -48,7 +47,7 @@ impl Default for Tickets {
 impl Tickets {
     pub fn new(worker_token_file: Option<PathBuf>) -> Self {
         let requests = Semaphore::new(MAX_CONCURRENT_REQUESTS);
-        Self { worker_token_file, agents: AgentClient::default(), requests, recent: Mutex::default() }
+        Self { agents: AgentClient::new(worker_token_file), requests, recent: Mutex::default() }
     }
 
     /// Returns the user name and password to send to `node` for a client that presented `login`.
@@ -56,7 +55,7 @@ impl Tickets {
         let own = BasicCredentials { user: login.0, password: login.1 };
         // The password must not travel in clear to the agent of a node that receives it encrypted.
         let agent_is_plain = node.agent.as_ref().is_none_or(|(_, encryption)| *encryption == Encryption::Plain);
-        if !node.answers || self.worker_token_file.is_none() || agent_is_plain && node.encryption != Encryption::Plain {
+        if !node.answers || !self.agents.has_token() || agent_is_plain && node.encryption != Encryption::Plain {
             return (own.user, own.password);
         }
         let ticket = self.lookup(node, &own).get_or_init(|| self.request(node, &own)).await.clone();
@@ -69,7 +68,8 @@ impl Tickets {
         let own = basic(request.header(&headers::AUTHORIZATION)?.as_str())?;
         let (user, password) = Some(self.credentials(node, own.clone()).await).filter(|sent| *sent != own)?;
         let mut request = request.clone();
-        request.insert_header(headers::AUTHORIZATION, format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))));
+        request
+            .insert_header(headers::AUTHORIZATION, format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))));
         Some(request)
     }
 
@@ -79,15 +79,15 @@ impl Tickets {
         if recent.len() >= MAX_CACHED {
             return Lookup::default();
         }
-        Arc::clone(&recent.entry((node.id.clone(), own.clone())).or_insert_with(|| (Instant::now(), Lookup::default())).1)
+        Arc::clone(
+            &recent.entry((node.id.clone(), own.clone())).or_insert_with(|| (Instant::now(), Lookup::default())).1,
+        )
     }
 
     async fn request(&self, node: &Node, own: &BasicCredentials) -> Option<BasicCredentials> {
         let request = async {
             let _permit = self.requests.acquire().await.ok()?;
-            let tokens = std::fs::read(self.worker_token_file.as_ref()?).and_then(text_of).ok()?;
-            let token = tokens.split_whitespace().next();
-            let view = self.agents.post::<TicketView>(node, "/v1/tickets", token, own, REQUEST_TIMEOUT).await;
+            let view = self.agents.post::<TicketView>(node, "/v1/tickets", own, REQUEST_TIMEOUT).await;
             view.inspect_err(|error| tracing::debug!(node = %node.id, %error, "cannot get a ticket")).ok()?.ticket
         };
         timeout(REQUEST_TIMEOUT, request).await.ok()?
@@ -137,7 +137,8 @@ mod tests {
         let tickets = Tickets::new(Some(token.path().to_owned()));
         let own = ("anna".to_owned(), "s3cret".to_owned());
         let (current, requests) = node(200, r#"{"ticket":{"user":"anna.ticket-1","password":"t"}}"#).await;
-        let (first, second) = tokio::join!(tickets.credentials(&current, own.clone()), tickets.credentials(&current, own.clone()));
+        let (first, second) =
+            tokio::join!(tickets.credentials(&current, own.clone()), tickets.credentials(&current, own.clone()));
         assert_eq!((&*first.0, &*second.1, requests.load(Relaxed)), ("anna.ticket-1", "t", 1));
 
         let (earlier_release, _) = node(404, "{}").await;

@@ -7,7 +7,8 @@ use axum::{Extension, Json};
 use mtxfleet_auth::revocation::Session;
 use mtxfleet_sys::clock::Clock;
 use mtxfleet_wire::{
-    BasicCredentials, EndedSession, RevocationsView, SessionCheck, SessionCheckResult, TicketView, UnixMillis, split_ticket_user,
+    BasicCredentials, EndedSession, RevocationsView, SessionCheck, SessionCheckResult, TicketView, UnixMillis,
+    split_ticket_user,
 };
 
 use super::api::{Login, Routes};
@@ -17,7 +18,7 @@ use super::serve::Remote;
 
 const MAX_CHECK_BYTES: usize = 256 * 1024;
 
-/// The check needs no token, so the names that it records are cut to this length.
+/// Clients choose the names that are recorded, so longer ones are cut.
 const MAX_NAME_CHARS: usize = 200;
 
 pub(super) fn add_to(api: &mut Routes) {
@@ -33,6 +34,7 @@ pub(super) fn add_to(api: &mut Routes) {
     api.post("/v1/revocations/check", check)
         .says("Tells a balancer which of its sessions have lost their access.")
         .details("A balancer polls with an empty list, and sends its sessions when `revision` has changed.")
+        .needs(Login::Worker)
         .takes::<SessionCheck>()
         .gives::<SessionCheckResult>();
     api.get("/v1/revocations", ended)

@@ -15,8 +15,8 @@
 //! Reads never ask the event loop anything: they show the newest snapshot, or what Redis, MediaMTX and the disk keep. Every client is
 //! bounded in connections, in bytes and in time.
 
-mod amplification;
 mod access;
+mod amplification;
 mod api;
 mod auth;
 pub mod backfill;

@@ -59,7 +59,8 @@ mod tests {
             };
             without_credentials(session, doorman).is_some()
         };
-        for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")] {
+        for (protocol, query) in [(Protocol::Rtsp, "worker=a&token=x"), (Protocol::Rtmp, "jwt=x"), (Protocol::Hls, "")]
+        {
             assert!(!is_reported(&external, protocol, query) && is_reported(&closed, protocol, query), "{query}");
         }
         assert!(is_reported(&external, Protocol::Rtsp, "worker=token"));

@@ -243,7 +243,11 @@ impl Doorman {
 
     /// Exchanges a password for a [`ticket`]. A wrong password gets a ticket that MediaMTX refuses. Returns `None` if only the
     /// client's own credentials give the correct result at MediaMTX.
-    pub async fn ticket(&self, key: &ClusterKey, BasicCredentials { user, password }: &BasicCredentials) -> Option<BasicCredentials> {
+    pub async fn ticket(
+        &self,
+        key: &ClusterKey,
+        BasicCredentials { user, password }: &BasicCredentials,
+    ) -> Option<BasicCredentials> {
         let rules = self.rules();
         let entries = rules.users.iter().filter(|entry| entry.name == *user);
         let hashes: Vec<String> = entries.filter_map(|entry| entry.password.clone()).collect();

@@ -66,7 +66,8 @@ impl Grant {
     /// Whether the grant admits the session, assuming that a session without a ticket used this grant's password.
     fn may_admit(&self, session: &Session<'_>) -> bool {
         let (name, tag) = split_ticket_user(session.user);
-        let is_in = |address| self.networks.iter().any(|text| text.parse().is_ok_and(|net: Network| net.contains(address)));
+        let is_in =
+            |address| self.networks.iter().any(|text| text.parse().is_ok_and(|net: Network| net.contains(address)));
         self.user.as_ref().is_none_or(|user| user.0 == name && tag.is_none_or(|tag| user.1 == tag))
             && self.action == if session.publishes { "publish" } else { "read" }
             && (self.networks.is_empty() || session.address.is_some_and(is_in))
@@ -132,7 +133,8 @@ impl Ledger {
 
     /// Changes for as long as [`Self::is_revoked`] may find further sessions. Zero if nothing was withdrawn.
     pub fn revision(&self, now: UnixMillis) -> u64 {
-        let settled = |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
+        let settled =
+            |withdrawal: &Withdrawal| withdrawal.applied.map_or(now, |at| after(at, PROPAGATION_MARGIN).min(now));
         self.withdrawn.iter().map(settled).max().map_or(0, |at| at.0)
     }
 

@@ -42,7 +42,8 @@ impl Verifier {
         }
         hashes.sort();
         hashes.dedup();
-        let key = Sha256::new().chain_update(hashes.join("\n")).chain_update([0]).chain_update(password).finalize().into();
+        let key =
+            Sha256::new().chain_update(hashes.join("\n")).chain_update([0]).chain_update(password).finalize().into();
         if let Some(matching) = self.cached(&key) {
             return matching;
         }
@@ -93,7 +94,9 @@ mod tests {
         let _busy = verifier.permits.acquire().await.unwrap();
         tokio::time::pause();
         let is_cached = async |hash: &str, password: &str| {
-            tokio::time::timeout(Duration::from_secs(1), verifier.matching(vec![hash.to_owned()], password)).await.is_ok()
+            tokio::time::timeout(Duration::from_secs(1), verifier.matching(vec![hash.to_owned()], password))
+                .await
+                .is_ok()
         };
         assert!(is_cached(&hash, "s3cret").await);
         assert!(!is_cached(&hash, "wrong").await && !is_cached(&other, "s3cret").await);

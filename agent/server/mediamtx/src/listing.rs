@@ -64,7 +64,10 @@ pub(super) async fn sessions(
 }
 
 /// With the login that each has shown. `None`: this protocol is off.
-pub(super) async fn clients(client: &mut Client, protocol: Protocol) -> Result<Option<Vec<ClientSession>>, ServerProblem> {
+pub(super) async fn clients(
+    client: &mut Client,
+    protocol: Protocol,
+) -> Result<Option<Vec<ClientSession>>, ServerProblem> {
     let session = |RawClient { id, created, state, path, query, user, remote_addr }| {
         let state = match state.as_deref() {
             Some("idle") => SessionState::Idle,

@@ -51,7 +51,12 @@ impl Configuration {
         settings::report(&self.saved, &self.cluster)
     }
 
-    pub(super) fn settings_handle(&self, mediamtx: &Arc<MediaMtx>, doorman: &Arc<Doorman>, revocations: Arc<Revocations>) -> SettingsHandle {
+    pub(super) fn settings_handle(
+        &self,
+        mediamtx: &Arc<MediaMtx>,
+        doorman: &Arc<Doorman>,
+        revocations: Arc<Revocations>,
+    ) -> SettingsHandle {
         SettingsHandle {
             history: self.history.subscribe(),
             changes: self.change.clone(),

@@ -13,6 +13,9 @@ pub const FILE: &str = "settings.json";
 /// Beside `agent.toml`, from `mtxfleet init`: what the fleet begins with. The agent takes it up, and removes it.
 pub const FIRST: &str = "settings.toml";
 
+/// An empty file next to `agent.toml`. It records that the fleet was closed, and outlasts the loss of `node.state_dir`.
+pub const CLOSED_MARKER: &str = "starts-closed";
+
 /// For the agent's user only: it holds passwords.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Saved {
@@ -56,6 +59,17 @@ pub fn texts(state_dir: &Path, folder: &Path, cluster: &Cluster) -> Vec<String> 
     }
     let texts = saved.history.versions().map(|version| version.text.clone());
     texts.chain(saved.none.then(String::new)).collect()
+}
+
+/// Whether the fleet may have been closed by settings that this node has lost or cannot read.
+pub fn may_have_been_closed(state_dir: &Path, folder: &Path) -> bool {
+    let by_settings = match std::fs::read(state_dir.join(FILE)) {
+        Ok(content) => {
+            state_dir::state::<Saved>(&content).map_or(true, |saved| saved.text().is_some_and(super::closed::is_closed))
+        }
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    };
+    by_settings || folder.join(CLOSED_MARKER).exists()
 }
 
 #[cfg(test)]

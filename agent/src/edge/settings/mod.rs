@@ -9,15 +9,16 @@
 //! ```
 //! Gossip carries no text. `mtxfleet-fleet-settings` says which version holds, `config/overlay.rs` what may stand in one.
 
+pub mod closed;
 pub mod disk;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use mtxfleet_fleet_settings::{Change, History, Version};
-use mtxfleet_wire::{Finding, Liveness, MemberView, NodeId, SettingsOrder, SettingsReport, SettingsVersion};
+use mtxfleet_wire::{Finding, Liveness, MemberView, NodeId, Role, SettingsOrder, SettingsReport, SettingsVersion};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -40,6 +41,9 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// An own file that did not go with them may have been corrected.
 const TRY_AGAIN: Duration = Duration::from_secs(60);
+
+/// The warning that this node stays closed is logged only once.
+static STAYS_CLOSED: Once = Once::new();
 
 /// All errors that a text would bring with it on this node.
 pub type Check = Arc<dyn Fn(&str) -> Vec<String> + Send + Sync>;
@@ -97,6 +101,10 @@ impl SettingsKeeper {
                 Some(Ok(heard)) = asking.join_next() => {
                     failed = heard.versions.is_err().then(Instant::now);
                     match heard.versions {
+                        Ok(versions) if self.would_open(&versions) => {
+                            failed = Some(Instant::now());
+                            STAYS_CLOSED.call_once(warn_of_staying_closed);
+                        }
                         Ok(versions) => {
                             let before = self.saved.history.known();
                             self.take(&heard.from, versions).await;
@@ -112,7 +120,7 @@ impl SettingsKeeper {
                 else => return,
             }
             let now = Arc::clone(&self.snapshots.borrow_and_update());
-            if self.saved.text().is_none() && self.cluster.starts_closed {
+            if self.is_waiting() {
                 self.find_out_that_there_are_none(&now, &mut met).await;
             }
             if self.refused.is_some_and(|refused| refused.elapsed() >= TRY_AGAIN) {
@@ -169,6 +177,14 @@ impl SettingsKeeper {
         if text.len() > LONGEST {
             return Err(SettingsRefusal::Wrong(format!("the settings are longer than {} KiB", LONGEST >> 10)));
         }
+        let has_settings =
+            |member: &MemberView| member.settings.as_ref().is_some_and(|report| report.version.is_some());
+        if self.is_waiting() && others(&self.snapshots.borrow()).any(has_settings) {
+            let why = "this node has not received the fleet settings yet; try again, or ask another node with --agent";
+            return Err(SettingsRefusal::Wrong(why.to_owned()));
+        }
+        let current = if self.is_waiting() { closed::NO_USERS } else { self.saved.text().unwrap_or_default() };
+        let text = closed::keep_closed(current, text);
         let mut history = self.saved.history.clone();
         let change = Change { from, text: text.clone(), by, why, settles };
         let version = history.change(change, random(), Clock::wall()).map_err(SettingsRefusal::Outdated)?;
@@ -185,6 +201,20 @@ impl SettingsKeeper {
         tracing::info!(version = %version.id, by = version.by, why = version.why, "the fleet's settings are changed here");
         self.put(Saved::of(history, false, &self.cluster.key)).await;
         Ok(view)
+    }
+
+    /// Whether this node admits no client because it does not know the fleet settings.
+    fn is_waiting(&self) -> bool {
+        self.saved.text().is_none() && self.cluster.starts_closed
+    }
+
+    /// Whether these versions would open this node, although the other nodes are closed by their own configuration.
+    fn would_open(&self, versions: &[Arc<Version>]) -> bool {
+        let mut history = History::default();
+        history.take(versions.iter().cloned());
+        self.is_waiting()
+            && history.newest().is_some_and(|newest| !closed::has_access(&newest.text))
+            && others_are_closed(&self.snapshots.borrow())
     }
 
     async fn take(&mut self, from: &NodeId, versions: Vec<Arc<Version>>) {
@@ -219,6 +249,13 @@ impl SettingsKeeper {
 
     /// Notes whether this node's configuration goes with them.
     async fn reload(&mut self) {
+        if !self.cluster.starts_closed && self.saved.text().is_some_and(closed::is_closed) {
+            let marker = self.first.with_file_name(disk::CLOSED_MARKER);
+            if let Err(error) = tokio::fs::write(&marker, "").await {
+                let file = marker.display();
+                tracing::warn!(%file, %error, "cannot record that the fleet is closed; set cluster.starts_closed = true");
+            }
+        }
         self.text.send_replace(self.saved.text().map(Arc::from));
         let (answer, answered) = oneshot::channel();
         let is_taken = self.reloads.send(answer).await.is_ok() && answered.await.is_ok_and(|came| came.is_ok());
@@ -240,6 +277,9 @@ impl SettingsKeeper {
         *met = (!settled.is_empty()).then(|| met.unwrap_or_else(Instant::now));
         let has_none = settled.iter().flatten().all(|report| report.version.is_none());
         if has_none && met.is_some_and(|since| since.elapsed() >= HEARD_ALL) {
+            if others_are_closed(now) {
+                return STAYS_CLOSED.call_once(warn_of_staying_closed);
+            }
             tracing::info!("the fleet has no settings of its own: this node's file alone says who may come in");
             self.put(Saved::of(History::default(), true, &self.cluster.key)).await;
         }
@@ -280,6 +320,22 @@ fn others(now: &Snapshot) -> impl Iterator<Item = &MemberView> {
     of_others.filter(|member| member.liveness == Liveness::Alive && member.facts.is_some())
 }
 
+/// Whether the other ingestion nodes that know their settings all refuse anonymous publishers.
+fn others_are_closed(now: &Snapshot) -> bool {
+    let ingestion =
+        others(now).filter(|member| member.facts.as_ref().is_some_and(|facts| facts.role == Role::Ingestion));
+    let settled = ingestion.filter(|member| !member.settings.as_ref().is_some_and(|report| report.waits));
+    let open: Vec<bool> = settled.filter_map(|member| member.load.as_ref()?.anybody_publishes).collect();
+    !open.is_empty() && !open.contains(&true)
+}
+
+fn warn_of_staying_closed() {
+    tracing::warn!(
+        "this node admits no client: the other nodes require authentication, but the fleet settings have no [access] section; run \
+         `mtxfleet settings adopt` on a node that has the users, or copy its [access] section into this node's agent.toml"
+    );
+}
+
 /// Tells apart what is made at two nodes at once.
 fn random() -> u32 {
     uuid::Uuid::new_v4().as_fields().0
@@ -303,6 +359,114 @@ mod tests {
     use crate::config::Config;
     use crate::edge::state_dir::{StateDir, Writer};
 
+    fn keeper(folder: &std::path::Path, state: &StateDir, cluster: Cluster) -> SettingsKeeper {
+        let (file, id) =
+            (StateFile::<Saved>::open(state, disk::FILE).expect("opened"), NodeId::new("i1").expect("valid"));
+        SettingsKeeper {
+            saved: file.load().expect("read").and_then(|saved| saved.if_of(&cluster)).unwrap_or_default(),
+            cluster,
+            file,
+            first: folder.join(disk::FIRST),
+            check: Arc::new(|_| Vec::new()),
+            text: watch::Sender::default(),
+            history: watch::Sender::default(),
+            reloads: mpsc::channel(1).0,
+            node: mpsc::channel(1).0,
+            snapshots: watch::channel(Arc::new(Snapshot::starting("a", &id, Clock::wall()))).1,
+            client: reqwest::Client::new(),
+            agent_login: AgentLogin { token: String::new(), before: watch::Sender::default(), certificates: vec![] },
+            unwritten: watch::channel(false).1,
+            waits: false,
+            refused: None,
+        }
+    }
+
+    /// A node without settings whose `agent.toml` and state are in one directory.
+    struct TestNode {
+        folder: tempfile::TempDir,
+        keeper: SettingsKeeper,
+        _state: StateDir,
+    }
+
+    impl TestNode {
+        fn new(starts_closed: bool) -> Self {
+            crate::edge::tls::install_crypto();
+            let (folder, key) = (tempfile::tempdir().expect("a directory"), "0f".repeat(32));
+            let (file, path) = (folder.path().join("agent.toml"), folder.path());
+            let node = format!(
+                "node = {{ id = \"i1\", role = \"ingestion\", advertise = \"10.0.0.7\", state_dir = {path:?} }}"
+            );
+            let text =
+                format!("{node}\ncluster = {{ name = \"a\", key = \"{key}\", starts_closed = {starts_closed} }}\n");
+            std::fs::write(&file, text).expect("written");
+            let state = StateDir::open(path, Writer { node: NodeId::new("i1").expect("valid"), instance: None })
+                .expect("opened");
+            let keeper = keeper(path, &state, Config::load(&file).expect("valid").cluster);
+            Self { folder, keeper, _state: state }
+        }
+
+        async fn change(&mut self, text: &str) {
+            let from = self.keeper.saved.history.newest().map(|newest| newest.id.clone());
+            self.keeper
+                .change(SettingsOrder { from, text: text.to_owned(), ..SettingsOrder::default() })
+                .await
+                .expect("accepted");
+        }
+
+        /// Whether the agent would admit anonymous publishers if it started now.
+        fn is_open(&self) -> bool {
+            Config::load(&self.folder.path().join("agent.toml")).expect("valid").open_to_all().is_some()
+        }
+    }
+
+    #[tokio::test]
+    async fn only_an_explicit_request_opens_a_fleet_that_started_without_settings() {
+        let mut node = TestNode::new(true);
+        for text in ["log.level = \"warn\"", ""] {
+            node.change(text).await;
+            assert!(!node.is_open(), "{text}");
+        }
+        node.change("access.open = true").await;
+        assert!(node.is_open());
+    }
+
+    #[tokio::test]
+    async fn closed_node_stays_closed_when_its_settings_are_damaged_or_lost() {
+        let mut node = TestNode::new(false);
+        assert!(node.is_open());
+        let settings = node.folder.path().join(disk::FILE);
+        std::fs::write(&settings, "{").expect("written");
+        assert!(!node.is_open());
+        node.change(closed::NO_USERS).await;
+        std::fs::remove_file(settings).expect("removed");
+        assert!(!node.is_open());
+    }
+
+    #[tokio::test]
+    async fn falling_back_to_older_settings_does_not_open_the_node() {
+        for newest in ["[access]\nopen = false\n[log]\nlevel = \"loud\"", "[access]\nhttp = \"no URL\""] {
+            let mut node = TestNode::new(false);
+            node.change("access.open = true").await;
+            node.change(newest).await;
+            assert!(!node.is_open(), "{newest}");
+        }
+    }
+
+    #[tokio::test]
+    async fn new_node_does_not_open_among_nodes_that_are_closed_by_their_own_configuration() {
+        for others_are_open in [false, true] {
+            let mut node = TestNode::new(true);
+            let mut now = crate::edge::http::example::full_snapshot();
+            now.fleet.seen_by = NodeId::new("new").expect("valid");
+            let other = &mut now.fleet.members[0];
+            (other.liveness, other.settings) = (Liveness::Alive, Some(SettingsReport::default()));
+            other.facts.as_mut().expect("facts").role = Role::Ingestion;
+            other.load.as_mut().expect("a load report").anybody_publishes = Some(others_are_open);
+            node.keeper.find_out_that_there_are_none(&now, &mut Some(Instant::now() - HEARD_ALL)).await;
+            assert_eq!(node.is_open(), others_are_open);
+        }
+    }
+
     #[tokio::test]
     async fn the_settings_on_disk_outlast_a_replacement_of_the_cluster_key() {
         crate::edge::tls::install_crypto();
@@ -314,34 +478,12 @@ mod tests {
             Config::parse(&text, "agent.toml").expect("good").cluster
         };
         let id = NodeId::new("i1").expect("valid");
-        let state = StateDir::open(folder.path(), Writer { node: id.clone(), instance: None }).expect("opened");
+        let state = StateDir::open(folder.path(), Writer { node: id, instance: None }).expect("opened");
         let first = folder.path().join(disk::FIRST);
         std::fs::write(&first, "log.level = \"warn\"").expect("written");
         // The agent starts anew at each step.
         for cluster in [cluster("0f", "1e"), cluster("1e", "0f")] {
-            let file = StateFile::<Saved>::open(&state, disk::FILE).expect("opened");
-            let mut keeper = SettingsKeeper {
-                saved: file.load().expect("read").and_then(|saved| saved.if_of(&cluster)).unwrap_or_default(),
-                cluster,
-                file,
-                first: first.clone(),
-                check: Arc::new(|_| Vec::new()),
-                text: watch::Sender::default(),
-                history: watch::Sender::default(),
-                reloads: mpsc::channel(1).0,
-                node: mpsc::channel(1).0,
-                snapshots: watch::channel(Arc::new(Snapshot::starting("a", &id, Clock::wall()))).1,
-                client: reqwest::Client::new(),
-                agent_login: AgentLogin {
-                    token: String::new(),
-                    before: watch::Sender::default(),
-                    certificates: vec![],
-                },
-                unwritten: watch::channel(false).1,
-                waits: false,
-                refused: None,
-            };
-            keeper.begin().await;
+            keeper(folder.path(), &state, cluster).begin().await;
         }
         assert_eq!(disk::texts(folder.path(), folder.path(), &cluster("1e", "1e")), ["log.level = \"warn\""]);
     }

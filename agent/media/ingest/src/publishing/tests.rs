@@ -76,7 +76,10 @@ fn connect_among(nodes: watch::Receiver<Arc<Vec<Node>>>) -> (Arc<Publishing>, Du
     let (camera, socket) = duplex(64 * 1024);
     let client = ([192, 0, 2, 1], 5000).into();
     let serving = Arc::clone(&publishing);
-    let served = tokio::spawn(async move { drop(serving.serve(Socket::Right(Box::new(socket)), client, &Slot::default()).await) });
+    let served =
+        tokio::spawn(
+            async move { drop(serving.serve(Socket::Right(Box::new(socket)), client, &Slot::default()).await) },
+        );
     (publishing, camera, served)
 }
 

@@ -8,7 +8,10 @@ const fn at(seconds: u64) -> UnixMillis {
 }
 
 fn viewer(name: &str, hash: &str, path: &str) -> User {
-    User { permissions: vec![Permission { action: Action::Read, path: path.to_owned() }], ..User::named(name, hash, []) }
+    User {
+        permissions: vec![Permission { action: Action::Read, path: path.to_owned() }],
+        ..User::named(name, hash, [])
+    }
 }
 
 fn access(users: &[User]) -> Access {

@@ -1,0 +1,117 @@
+//! The text that `settings show` prints and `settings edit --from` reads. Its first line records the version that it was made
+//! from, so that an old file cannot silently undo newer changes.
+
+use mtxfleet_wire::SettingsView;
+use similar::TextDiff;
+
+use super::secrets;
+use crate::command::exit::Exit;
+
+const VERSION_PREFIX: &str = "# mtxfleet settings version: ";
+
+/// Recorded for a fleet that has no settings yet.
+const NO_VERSION: &str = "none";
+
+fn version_of(settings: &SettingsView) -> &str {
+    settings.version.as_ref().map_or(NO_VERSION, |version| version.version.as_str())
+}
+
+pub(super) fn render(settings: &SettingsView, with_secrets: bool) -> String {
+    // An earlier release may have stored a version line as part of the settings.
+    let text = SettingsFile::parse(&settings.text).text;
+    format!("{VERSION_PREFIX}{}\n{}", version_of(settings), if with_secrets { text } else { secrets::hide(&text) })
+}
+
+pub(super) struct SettingsFile {
+    base: Option<String>,
+    /// The text without the version line.
+    text: String,
+}
+
+impl SettingsFile {
+    pub(super) fn parse(file: &str) -> Self {
+        let base =
+            file.lines().find_map(|line| line.strip_prefix(VERSION_PREFIX)).map(|version| version.trim().to_owned());
+        Self { base, text: file.split_inclusive('\n').filter(|line| !line.starts_with(VERSION_PREFIX)).collect() }
+    }
+
+    /// The version that the file was made from, if that is not the current one.
+    pub(super) fn stale_base(&self, current: &SettingsView) -> Option<&str> {
+        self.base.as_deref().filter(|base| *base != version_of(current))
+    }
+
+    /// Returns the text to submit. Hidden secrets keep their current values. Those of entries that no longer exist come from
+    /// `base_text`, the text of the stale base version if the history still has it.
+    ///
+    /// # Errors
+    /// Fails if a hidden secret has no value, or if the file is stale, would change the settings, and `force` is not set.
+    pub(super) fn resolve(
+        &self,
+        current: &SettingsView,
+        base_text: Option<&str>,
+        force: bool,
+    ) -> anyhow::Result<String> {
+        let text = secrets::restore(&self.text, &Vec::from_iter([current.text.as_str()].into_iter().chain(base_text)));
+        let is_current = |text: &str| text.parse::<toml::Table>().is_ok_and(|table| current.text.parse() == Ok(table));
+        match self.stale_base(current) {
+            Some(base) if !force && base_text != Some(&current.text) && !text.as_deref().is_ok_and(is_current) => {
+                Err(Exit::Refused.with(self.stale_message(base, current)))
+            }
+            _ => text,
+        }
+    }
+
+    fn stale_message(&self, base: &str, current: &SettingsView) -> String {
+        let (version, old, new) = (version_of(current), secrets::hide(&current.text), secrets::hide(&self.text));
+        let diff = TextDiff::from_lines(&old, &new)
+            .unified_diff()
+            .header(&format!("version {version}"), "your file")
+            .to_string();
+        let diff = if diff.is_empty() { "Only passwords or tokens differ.\n" } else { &diff };
+        format!(
+            "the file was made from settings version {base}, but the fleet now has version {version}. Applying it would undo the \
+             newer changes:\n\n{diff}\nNothing was changed. Run `mtxfleet settings show` again and repeat your edit, or apply the \
+             file as it is with --force."
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mtxfleet_wire::{SettingsId, SettingsVersion, UnixMillis};
+
+    use super::*;
+
+    const ANNA: &str = "[[access.user]]\nname = \"anna\"\npassword = \"s3cret-a\"\n";
+    const BOB: &str = "[[access.user]]\nname = \"bob\"\npassword = \"s3cret-b\"\n";
+
+    fn settings(version: &str, text: &str) -> SettingsView {
+        let (version, by, why) = (SettingsId::new(version).unwrap(), String::new(), String::new());
+        let version = SettingsVersion { version, from: None, at: UnixMillis(1), by, why, lost: false };
+        SettingsView { version: Some(version), text: text.to_owned(), own: Vec::new() }
+    }
+
+    #[test]
+    fn file_saved_before_a_user_was_removed_is_refused_with_a_diff_unless_forced() {
+        let (base, current) = (settings("1-a", &[ANNA, BOB].concat()), settings("2-a", ANNA));
+        for with_secrets in [false, true] {
+            let file = SettingsFile::parse(&render(&base, with_secrets));
+            let error = file.resolve(&current, Some(&base.text), false).unwrap_err();
+            assert_eq!(crate::command::exit::of(&error), Some(Exit::Refused));
+            assert!(
+                error.to_string().contains("\n+name = \"bob\"\n") && !error.to_string().contains("s3cret"),
+                "{error}"
+            );
+            assert_eq!(file.resolve(&current, Some(&base.text), true).unwrap(), base.text);
+        }
+    }
+
+    #[test]
+    fn file_is_accepted_if_it_is_current_has_no_version_or_changes_nothing() {
+        let current = settings("2-a", ANNA);
+        let resolve = |file: &str| SettingsFile::parse(file).resolve(&current, None, false).unwrap();
+        assert_eq!(resolve(&(render(&current, false) + BOB)), [ANNA, BOB].concat());
+        assert_eq!(resolve(BOB), BOB);
+        assert_eq!(resolve(&render(&settings("1-a", &ANNA.replace("s3cret", "older")), false)), ANNA);
+    }
+}
